@@ -1,1 +1,1 @@
-"""What users write, and what runs it: agents, their messages, context and steps, one turn at a time. Pure."""
+"""The agent programming model (agents, messages, context, steps) and the logic that runs its turns. No I/O."""

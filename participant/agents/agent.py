@@ -1,4 +1,4 @@
-"""What users write: an agent is a class with saved fields and handlers.
+"""The `Agent` base class and the `handler` decorator. An agent is a class with saved fields and message handlers.
 
 ::
 
@@ -19,9 +19,9 @@ Rules:
     * One message is one turn: state, sends and timers take effect together when the handler returns, or not at all when
       it raises. What then happens to the message is the agent's `failure` policy.
     * Only `value` and `keyed` fields are saved. Use other attributes for what need not be saved: caches, connections.
-    * `__init__` may set first values of saved fields. After that they change only inside turns.
-    * An agent may have state of another form. It then implements `capture` and `restore`. Both are called between
-      turns, and each of its turns costs one `capture`.
+    * `__init__` may set initial values of saved fields. After that they change only inside turns.
+    * An agent that keeps its state in another form implements `capture` and `restore`. Both are called between
+      turns, and each turn costs one `capture`.
 
 `warn_of_unsaved` warns of attributes that look like saved state and are not: ``n: int = 0`` in an agent's class.
 """
@@ -83,8 +83,8 @@ def handler(function: F | None = None, *, blocking: bool = False, read_only: boo
 
     Args:
         function: The method.
-        blocking: Run it in a thread, so that other agents and epochs go on while it blocks. It is a plain ``def``, and
-            its ``ctx`` is a `BlockingContext`.
+        blocking: Run it in a thread, so that other agents and epochs continue while it blocks. It must be a plain
+            ``def``, and its ``ctx`` is a `BlockingContext`.
         read_only: A call of it is answered at once, also while a turn of the agent runs or waits. It sees the state of
             the last commit, and can neither change state nor send, call or take steps.
 
@@ -159,11 +159,11 @@ class Agent:
             since messages and other agents' states name them.
         serializer: ``msgpack``; ``json``, which can be read in the store; or ``cloudpickle`` for state that only Python
             can describe. That is loaded only where the participant allows it and the manifest's signature is valid.
-        history: False: its turns leave no records in the history. A function from text to text takes the secrets out
-            of each text in them.
-        sleeps_while_waiting: True: an agent on demand also leaves memory while its turn waits for nothing but a person,
-            another agent or `Context.sleep`. The handler is cancelled, and runs again from its top when the wait ends.
-        undo: Each agent can go back behind so many of its last inputs (`Participant.undo`).
+        history: False disables history records for its turns. A ``str -> str`` function is applied to every string in
+            the records, to redact secrets.
+        sleeps_while_waiting: If true, an on-demand agent is also evicted from memory while its turn waits only for a
+            person, another agent or `Context.sleep`. The handler is cancelled, and is replayed when the wait ends.
+        undo: How many of its most recent inputs each agent can undo (`Participant.undo`).
 
     Args:
         name: Second half of the id. For an agent of a kind that the class had before: the whole id, ``kind/name``.
@@ -176,7 +176,7 @@ class Agent:
 
         @property
         def failure(self) -> FailurePolicy:
-            """What happens to a message whose handler raised. Set it as a class attribute: ``failure = Retry(attempts=5)``."""
+            """What happens to a message whose handler raised. Set it on the class: ``failure = Retry(attempts=5)``."""
 
     else:
         # Type checkers see a property, so that a subclass may set any of the policies without an annotation.
@@ -220,10 +220,12 @@ class Agent:
         if serializer is not None:
             cls.serializer = serializer
         if cls.serializer not in SERIALIZERS:
-            raise TypeError(f"{cls.__qualname__}: serializer {cls.serializer!r} is none of {', '.join(SERIALIZERS)}")
+            raise TypeError(f"{cls.__qualname__}: serializer {cls.serializer!r} is not one of {', '.join(SERIALIZERS)}")
         if history is not None:
             if not (isinstance(history, bool) or callable(history)):
-                raise TypeError(f"{cls.__qualname__}: history is {history!r}; give False, or a function of a text")
+                raise TypeError(
+                    f"{cls.__qualname__}: history is {history!r}; it must be a bool or a str -> str function"
+                )
             cls.__cleancut_history__ = history
         if sleeps_while_waiting is not None:
             if sleeps_while_waiting not in (True, False):
@@ -250,7 +252,7 @@ class Agent:
         redefinition.defined(cls)
 
     def __new__(cls, *args: Any, **kwargs: Any) -> Agent:  # noqa: ANN401, PYI034 - users' __init__ takes anything
-        """Make the state before any ``__init__`` runs, so that subclasses may set fields in any order."""
+        """Create the state before any ``__init__`` runs, so that subclasses may set fields in any order."""
         if cls is Agent:
             raise TypeError("subclass Agent; it has no state and no handlers of its own")
         agent = super().__new__(cls)
@@ -266,38 +268,42 @@ class Agent:
 
     def __init__(self, name: str) -> None:
         if not isinstance(name, str):
-            raise IllegalName("agent name", name, "a name is text; write str(...)")
+            raise IllegalName("agent name", name, "a name must be a string; write str(...)")
         kind = self.kind
         for known in self.__cleancut_kinds__:
             if name.startswith(f"{known}/"):
-                kind, name = known, name[len(known) + 1 :]
+                kind = known
+                name = name[len(known) + 1 :]
                 break
         self.id = agent_id(f"{kind}/{name}")
         self._cc_state.agent_id = self.id
 
     def __cleancut_parts__(self) -> tuple[str, ...]:
-        """As the object of a step, the agent whose turn it is equals itself (`participant.agents.steps.objects`)."""
+        """Identify this agent when steps are compared on replay (`participant.agents.steps.objects`).
+
+        The agent that runs the turn needs no identifier. Any other agent is identified by its id.
+        """
         return () if getattr(TURN_CONTEXT.get(), "self_id", None) == self.id else (self.id,)
 
     def __repr__(self) -> str:
         return f"<agent {getattr(self, 'id', self.kind)}>"
 
     async def on_start(self, ctx: Context) -> None:
-        """Called once, as a turn, before the first message of a fresh agent. If it raises, it is tried until it succeeds."""
+        """Called once, as a turn, before a new agent's first message. If it raises, it is retried until it succeeds."""
 
     async def on_restored(self, ctx: Context, what: Restoration) -> None:
         """Called after each restore, as a turn, before any message. Reopen files and connections here, and fill caches.
 
         It may change state and send, like any turn. Attributes that are not saved keep the values that they had before
-        the restore; where the agent has come to another participant, they have those that ``__init__`` set. `what`
-        tells the epoch, what comes again and what is overdue. `ctx.in_doubt` tells which steps are in doubt.
+        the restore; if the agent has moved to another participant, they have those that ``__init__`` set. `what`
+        describes the epoch and the work that is redelivered or overdue. `ctx.in_doubt` lists the steps in doubt.
 
-        An agent on demand is also called when it wakes (`what.slept`). It is a new object then. A step without a key is
-        done anew at each restore and each waking.
+        It is also called when an on-demand agent wakes (`what.slept`), which creates a new object. A step without a
+        key runs again at each restore and each wake-up.
         """
 
     def on_undone(self) -> None:
-        """Called after an undo, a redo or a copy has changed the saved fields. Renew caches here. It cannot change state."""
+        """Called after an undo, redo or copy changed the saved fields. Refresh caches here. It cannot change state."""
 
     def __cleancut_program__(self) -> tuple[object, ...]:
         """The classes and functions that determine which steps this agent takes. Its code version covers them."""
@@ -305,12 +311,12 @@ class Agent:
 
     @classmethod
     def __cleancut_interruptions__(cls) -> Interruptions | None:
-        """What a crash does to the tools and nodes of an adapter's kind. None for any other kind."""
+        """For a framework adapter's agent, how a crash affects each tool or node. None for other agents."""
         return None
 
     @classmethod
     def __cleancut_code__(cls) -> AgentCode:
-        """What the planning of a restore needs to know about this class."""
+        """Describe this class for restore planning."""
         state = AgentState("", [(field, cls.serializer) for field in cls.__cleancut_fields__.values()])
         fields = tuple((name, cell.shape, cell.serializer) for name, cell in state.cells.items())
         if cls.__cleancut_captures__:
@@ -332,7 +338,7 @@ class Agent:
         raise NotImplementedError
 
     def restore(self, state: Any) -> None:  # noqa: ANN401 - what capture gave
-        """Take back a state that `capture` returned. Called in a restore, and when a turn raised."""
+        """Load a state that `capture` returned. Called during a restore, and after a turn raised."""
         raise NotImplementedError
 
 
@@ -344,26 +350,26 @@ def _undo_field() -> Keyed[str, bytes]:
 
 
 def _captures(cls: type[Agent]) -> bool:
-    own = (cls.capture is not Agent.capture, cls.restore is not Agent.restore)
-    if own[0] != own[1]:
+    overridden = (cls.capture is not Agent.capture, cls.restore is not Agent.restore)
+    if overridden[0] != overridden[1]:
         raise TypeError(f"{cls.__qualname__}: capture and restore are implemented together")
-    if own[0] and (inspect.iscoroutinefunction(cls.capture) or inspect.iscoroutinefunction(cls.restore)):
-        raise TypeError(f"{cls.__qualname__}: capture and restore are plain functions: a cut waits for nobody")
-    return own[0]
+    if overridden[0] and (inspect.iscoroutinefunction(cls.capture) or inspect.iscoroutinefunction(cls.restore)):
+        raise TypeError(f"{cls.__qualname__}: capture and restore must be plain functions: a snapshot cannot await")
+    return overridden[0]
 
 
 def _fields(cls: type[Agent]) -> dict[str, Field[Any]]:
-    found: dict[str, Field[Any]] = {}
+    fields: dict[str, Field[Any]] = {}
     for base in reversed(cls.__mro__):
         for name, attribute in vars(base).items():
             if isinstance(attribute, Field):
-                found[name] = attribute
-            elif name in found:
-                del found[name]
-    for name, field in found.items():
+                fields[name] = attribute
+            elif name in fields:
+                del fields[name]
+    for name, field in fields.items():
         if field.problem and cls.serializer != "cloudpickle":
             raise TypeError(f"{cls.__qualname__}.{name}: {field.problem}")
-    return found
+    return fields
 
 
 def _handlers(cls: type[Agent], names: Mapping[str, Any]) -> dict[type, Handler]:
@@ -374,16 +380,17 @@ def _handlers(cls: type[Agent], names: Mapping[str, Any]) -> dict[type, Handler]
                 functions[name] = attribute
             elif name in functions:
                 del functions[name]
-    found: dict[type, Handler] = {}
+    handlers: dict[type, Handler] = {}
     for name, function in functions.items():
         entry = Handler(name, _refusing(function) if _yields(function) else function)
         for message_type in _message_types(cls, function, names):
-            if message_type in found:
+            if message_type in handlers:
                 raise TypeError(
-                    f"{cls.__qualname__}: {found[message_type].name} and {name} both handle {shown_type(message_type)}"
+                    f"{cls.__qualname__}: {handlers[message_type].name} and {name} "
+                    f"both handle {shown_type(message_type)}"
                 )
-            found[message_type] = entry
-    return found
+            handlers[message_type] = entry
+    return handlers
 
 
 def _yields(function: Any) -> bool:  # noqa: ANN401 - any callable
@@ -393,13 +400,16 @@ def _yields(function: Any) -> bool:  # noqa: ANN401 - any callable
 
 def _never_runs(function: Any) -> str:  # noqa: ANN401 - a function with yield
     return (
-        f"{function.__qualname__} has `yield`, so its body never runs: return a result, and give out pieces with ctx.emit "
-        "or ctx.send"
+        f"{function.__qualname__} has `yield`, so its body never runs: return a result, and deliver partial results "
+        "with ctx.emit or ctx.send"
     )
 
 
 def _refusing(function: Any) -> Any:  # noqa: ANN401 - a handler
-    """A handler with ``yield`` fails its messages. Its class stays usable, and a decorator may run the generator."""
+    """Wrap a handler that contains ``yield``, so that it raises if it returns a generator.
+
+    The check happens per message, so the class stays usable, and a decorator may still consume the generator.
+    """
 
     def checked(result: object) -> object:
         if inspect.isgenerator(result) or inspect.isasyncgen(result):
@@ -436,26 +446,27 @@ def _message_types(cls: type[Agent], function: Any, names: Mapping[str, Any]) ->
             annotation = eval(annotation, scope)  # noqa: S307 - the class's own source, as typing.get_type_hints does
         except Exception as error:  # noqa: BLE001 - an annotation is the user's code
             raise TypeError(
-                f"{where}: the type {annotation!r} cannot be found when the class is made ({error}); import it at runtime, "
-                f"not under TYPE_CHECKING"
+                f"{where}: the type {annotation!r} cannot be found when the class is defined ({error}); "
+                "import it at runtime, not under TYPE_CHECKING"
             ) from None
     options = get_args(annotation) if get_origin(annotation) in {types.UnionType, typing.Union} else (annotation,)
     for option in options:
         if not is_message_type(option):
             raise TypeError(
-                f"{where}: {option!r} is neither a dataclass nor a msgspec Struct nor a pydantic or protobuf class: write a class with @dataclass"
+                f"{where}: {option!r} is neither a dataclass nor a msgspec Struct nor a pydantic or protobuf class: "
+                "write a class with @dataclass"
             )
     return tuple(options)
 
 
 class NotSaved(UserWarning):
-    """An attribute is in no epoch: each rollback and each restart sets it back."""
+    """An attribute is not saved in epochs, so each rollback and each restart resets it."""
 
 
 def warn_of_unsaved(cls: type, *, stacklevel: int) -> None:
-    """Name plain data with a declared type in the body of an agent's class, and say what to write.
+    """Warn about annotated class attributes that look like saved state, and suggest the field declaration.
 
-    Constants (``ClassVar``, ``Final``, capitals) and names that begin with ``_`` (caches, connections) cause no warning.
+    Constants (``ClassVar``, ``Final``, upper case) and names that start with ``_`` (caches, connections) are exempt.
     """
     for name, annotation in _annotations(cls).items():
         default = cls.__dict__.get(name, _NOTHING)
@@ -468,7 +479,8 @@ def warn_of_unsaved(cls: type, *, stacklevel: int) -> None:
             continue
         warnings.warn(
             f"{cls.__qualname__}.{name} is not saved: a restart or a rollback sets it back to {default!r:.40}. Write "
-            f"{name} = value({shown}, default={default!r:.40}); if it never changes, {name}: ClassVar[{shown}] = {default!r:.40}",
+            f"{name} = value({shown}, default={default!r:.40}); "
+            f"if it never changes, {name}: ClassVar[{shown}] = {default!r:.40}",
             NotSaved,
             stacklevel=stacklevel + 1,
         )
@@ -479,7 +491,7 @@ _NOTHING: Final = object()
 
 def _annotations(cls: type) -> dict[str, Any]:
     if sys.version_info >= (3, 14):
-        # They are evaluated when asked for, and may name what is there for type checkers alone.
+        # Annotations are evaluated lazily, and may use names that are imported only for type checkers.
         from annotationlib import Format, get_annotations
 
         return get_annotations(cls, format=Format.STRING)

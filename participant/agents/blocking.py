@@ -1,4 +1,4 @@
-"""`BlockingContext`: what a handler with ``blocking=True`` gets as ``ctx``, and any other thread as ``ctx.blocking``."""
+"""The synchronous context: ``ctx`` in a handler with ``blocking=True``, and ``ctx.blocking`` in any other thread."""
 
 from __future__ import annotations
 
@@ -18,12 +18,13 @@ P = ParamSpec("P")
 
 
 class BlockingContext:
-    """A `Context` for code that runs in a thread. `step`, `call`, `ask` and `in_doubt` return their results, without ``await``.
+    """A `Context` for code in a thread. `step`, `call`, `ask` and `in_doubt` return their results without ``await``.
 
     Args:
         context: The turn's context.
-        wait: Makes a call on the event loop, and blocks until its result is there.
-        on_loop: Messages are made on the event loop, too. Only an agent with blocking handlers can make them elsewhere.
+        wait: Runs a call on the event loop, and blocks until it returns.
+        on_loop: Also create messages on the event loop. This is required unless the agent has blocking handlers,
+            because other agents share one hasher for message ids.
     """
 
     def __init__(
@@ -42,9 +43,11 @@ class BlockingContext:
         self.message_id = turn.message_id
         self.source = turn.source
         self.input_token = turn.input_token
-        self.origin, self.headers = turn.origin, turn.headers
-        self.planned, self.is_call = turn.planned, turn.is_call
-        # These only add to lists of the turn, which nobody reads before its end.
+        self.origin = turn.origin
+        self.headers = turn.headers
+        self.planned = turn.planned
+        self.is_call = turn.is_call
+        # These only append to the turn's lists, which are not read until the turn ends.
         self.send = self._alone(turn.send)
         self.after = self._alone(turn.after)
         self.at = self._alone(context.at)
@@ -58,22 +61,22 @@ class BlockingContext:
         self.request_epoch = self._alone(turn.request_epoch)
 
     def _alone(self, method: Callable[P, T]) -> Callable[P, T]:
-        """A method that one thread runs at a time."""
+        """Wrap a method so that only one thread runs it at a time."""
 
         def call(*arguments: P.args, **keywords: P.kwargs) -> T:
             if not self._on_loop:
                 with self._lock:
                     return method(*arguments, **keywords)
 
-            async def made() -> T:
+            async def run() -> T:
                 return method(*arguments, **keywords)
 
-            return cast("T", self._wait(made))
+            return cast("T", self._wait(run))
 
         return call
 
     def __cleancut_parts__(self) -> tuple[()]:
-        """It tells no step from another (`participant.agents.steps.objects`)."""
+        """Contexts are ignored when steps are compared on replay (`participant.agents.steps.objects`)."""
         return ()
 
     @property
@@ -97,12 +100,12 @@ class BlockingContext:
 
     @property
     def closed(self) -> bool:
-        """Whether the turn is over, as after a rollback. A long computation can look here, and return early."""
+        """Whether the turn has ended, for example by a rollback. A long computation can poll this and return early."""
         return self._context.closed
 
     @property
     def cancelled(self) -> bool:
-        """As `Context.cancelled`. The next step, call, question or sleep raises; if there is none, the turn is undone."""
+        """As `Context.cancelled`. The next step, call, question or sleep raises; without one, the turn is undone."""
         return self._context.cancelled
 
     @overload

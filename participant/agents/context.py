@@ -1,6 +1,9 @@
 """`Context`: what a handler may do besides changing its agent's state.
 
-Sends, timers and outputs take effect when the turn commits, or not at all. Steps, calls and questions happen during the turn.
+Sends, timers and outputs take effect when the turn commits, or not at all. Steps, calls and questions happen during
+the turn. They are recorded, and their results are replayed if the turn runs again after a crash, rollback or retry.
+
+The protocols in this module are the interfaces through which a context reaches the participant's runtime.
 """
 
 from __future__ import annotations
@@ -106,13 +109,13 @@ class Threads(Protocol):
 
 
 class Caller(Protocol):
-    """Makes the calls of turns."""
+    """The runtime services behind a context: calls to other agents, time, commits and cancellation."""
 
     streams: Streamer | None
 
     @property
     def threads(self) -> Threads:
-        """Serves other threads than the event loop's."""
+        """The bridge from other threads to the event loop."""
         ...
 
     def call(self, context: Context, target: AgentId, message: object, settings: CallSettings) -> Awaitable[Any]: ...
@@ -134,7 +137,7 @@ class Caller(Protocol):
     def commit(self, context: Context) -> Awaitable[None]: ...
 
     def interrupt(self, context: Context) -> None:
-        """Raise `asyncio.CancelledError` in the handler of a cancelled turn, and cancel what it has asked others for."""
+        """Raise `asyncio.CancelledError` in the handler of a cancelled turn, and cancel its pending requests."""
         ...
 
     def turn_over(self, context: Context, *, done: bool) -> None:
@@ -143,16 +146,16 @@ class Caller(Protocol):
 
 
 class TurnRun(Protocol):
-    """What a host needs of the participant's part that has a turn take the same way again (`participant.agents.replay.history`)."""
+    """One execution of a turn, which the runtime records and replays (`participant.agents.replay.history`)."""
 
     undone: bool
     """The turn has ended without a commit."""
     too_early: bool
-    """The handler has asked for the time before the effect ledger was read. It is to run again, and has not failed."""
+    """The handler asked for the time before the effect ledger was read. It must run again; this is not a failure."""
 
     @property
     def order(self) -> HandlerAtRest:
-        """Hands the turn its ends, and so knows when its handler runs."""
+        """Delivers results to the turn, and therefore knows when its handler is running."""
         ...
 
     @property
@@ -160,7 +163,7 @@ class TurnRun(Protocol):
 
     @property
     def in_ledger(self) -> bool:
-        """Whether the effect ledger has or gets pages of the trail."""
+        """Whether pages of the replay history have been, or are being, written to the effect ledger."""
         ...
 
     def given_up(self) -> int:
@@ -172,7 +175,7 @@ class TurnRun(Protocol):
         ...
 
     def inside_any_step(self) -> set[str]:
-        """The names of the turn's recorded steps and questions that lie inside other steps. Any thread may ask."""
+        """The names of the turn's recorded steps and questions that are nested in other steps. Thread-safe."""
         ...
 
     def calls_made(self) -> list[Made]:
@@ -180,15 +183,15 @@ class TurnRun(Protocol):
         ...
 
     def mishaps(self, *, over: bool) -> dict[Position, Step]:
-        """Those of its trail, with what the handler still waits for. That is cancelled if the turn is `over`, else open."""
+        """The failures in the replay history, plus pending waits: as cancelled if the turn is `over`, else as open."""
         ...
 
     def write(self) -> None:
-        """Bring the trail in the turn's journal up to date."""
+        """Update the replay history in the turn's journal."""
         ...
 
     def failed(self, error: BaseException, *, for_good: bool) -> None:
-        """The attempt has ended with this error. `for_good`: only a person starts another."""
+        """Record that the attempt raised this error. `for_good` means that there will be no automatic retry."""
         ...
 
     def close(self) -> None:
@@ -217,7 +220,7 @@ class ContextHost(Protocol):
     sinks: Container[str]
     """Names of the sinks that the participant has."""
     emits_refused: str
-    """Why nothing can be emitted now; "": it can."""
+    """The reason why outputs are currently refused, or "" if they are accepted."""
 
     @property
     def agent(self) -> _Scheduled:
@@ -230,7 +233,7 @@ class ContextHost(Protocol):
         ...
 
     def forget_refused(self) -> str:
-        """Why the running turn cannot end the agent; "": it can."""
+        """The reason why the running turn cannot delete the agent, or "" if it can."""
         ...
 
 
@@ -244,7 +247,7 @@ class SinkName(Protocol):
 
 
 def _from_anywhere(method: F) -> F:
-    """Let a method be called in any thread, and inside a step that is made of steps."""
+    """Make a method callable from any thread, and inside a step that contains nested steps."""
 
     @wraps(method)
     def anywhere(self: Context, /, *arguments: object, **keywords: object) -> Awaitable[Any]:
@@ -286,7 +289,7 @@ class Context:
     )
 
     within = ""
-    """The token of the step whose function has this context (`participant.agents.steps.nested`); "": a handler has it."""
+    """The id of the step that owns this context (`participant.agents.steps.nested`), or "" for a handler's context."""
 
     # One context is made for each message, so it must be cheap: positional arguments, and rare lists are made when
     # needed.
@@ -300,7 +303,7 @@ class Context:
         message: Envelope = _NO_MESSAGE,
     ) -> None:
         self.host = host
-        """For the participant, not for handlers."""
+        """Internal: the agent's host."""
         self._message = message
         self.taken_in = taken_in
         """See `Envelope.taken_in`."""
@@ -310,9 +313,9 @@ class Context:
         self.committed = 0
         """How often `commit` has taken effect for this message, in this run of the handler and in earlier ones."""
         self.input_token = message.token
-        """Token of the outside input that is handled, or that has begun this chain of calls; "": there is none."""
+        """The idempotency key of the external input that is being handled or that started this call chain, or ""."""
         self.carried: Headers = message.headers
-        """For the participant, not for handlers: the headers of what it sends."""
+        """Internal: the headers to attach to outgoing messages."""
         self.streamed: TurnSource | None = None
         self.source = source
         """The agent that sent it; ``outside/ingest`` for outside input."""
@@ -342,35 +345,35 @@ class Context:
 
     @property
     def headers(self) -> Mapping[str, str]:
-        """The message's headers, by names in lower case. All that this turn sends, calls and sets as timers gets them, too."""
+        """The message's headers, with lower-case names. They propagate to this turn's sends, calls and timers."""
         return MappingProxyType(dict(self._message.headers))
 
     @property
     def origin(self) -> str:
-        """The input that began it all, through any sends, calls and timers: its token, or else its id; "": there is none."""
+        """The token (or else the id) of the input that caused this turn through any sends, calls and timers, or ""."""
         return self._message.origin
 
     @property
     def is_call(self) -> bool:
-        """Whether the message is a call, from outside or from an agent, so that somebody gets the reply or the rejection."""
+        """Whether the message is a call, so that an agent or an external caller receives the reply or rejection."""
         return self._message.is_call
 
     @property
     def planned(self) -> datetime | None:
         """The time, in UTC, for which a schedule or `at` has planned this message; None for any other message.
 
-        If it comes once for several times that were missed, this is the first of them.
+        If one message covers several missed times, this is the earliest.
         """
         timer = self._message.timer
         return _1970 + timedelta(microseconds=timer.at // 1000) if timer is not None and timer.at else None
 
     def __cleancut_parts__(self) -> tuple[()]:
-        """It tells no step from another (`participant.agents.steps.objects`)."""
+        """Contexts are ignored when steps are compared on replay (`participant.agents.steps.objects`)."""
         return ()
 
     @property
     def outlived(self) -> bool:
-        """For the participant: the turn has committed, and has started tasks that may still run."""
+        """Internal: whether the turn has committed, and started tasks that may still be running."""
         return self.closed and self.run is not None and not self.run.undone
 
     @property
@@ -382,14 +385,15 @@ class Context:
     def cancelled(self) -> bool:
         """Whether somebody has cancelled this turn (`Participant.cancel`), and its wait has raised ``CancelledError``.
 
-        That error has other causes, too, such as a shutdown, after which the turn runs again. So tidy up only if this is set.
+        That error has other causes too, such as a shutdown, after which the turn runs again. So clean up only if this
+        is set.
         """
         return self.run is not None and self.run.cancelled and not self.closed
 
     def send(self, target: str, message: object) -> None:
         """Send a message to an agent anywhere in the cluster.
 
-        It leaves when the turn commits; messages to one agent keep their order. The message is encoded now, so later
+        It is sent when the turn commits; messages to one agent keep their order. The message is encoded now, so later
         changes of the object have no effect.
 
         Args:
@@ -397,7 +401,7 @@ class Context:
             message: A dataclass, a msgspec Struct or a pydantic model.
 
         Raises:
-            IllegalName: `target` is no agent id.
+            IllegalName: `target` is not a valid agent id.
             Refused: No participant hosts or takes the target's kind, or too many messages wait for agents that nobody
                 hosts. If you do not catch it, the turn runs again when the target is there.
             Unsavable: A part of the message cannot be saved.
@@ -450,8 +454,8 @@ class Context:
     ) -> Awaitable[Any]:
         """Send a message to another agent, and await what its handler returns.
 
-        The request leaves during the turn, once: a turn that runs again gets the same answer, or waits on for it. This
-        agent handles nothing else meanwhile. Calls may run side by side (``asyncio.gather``).
+        The request is sent once, during the turn: a turn that runs again gets the same answer, or keeps waiting for it.
+        This agent handles nothing else meanwhile. Calls may run concurrently (``asyncio.gather``).
 
         Args:
             target: ``kind/name``.
@@ -466,13 +470,14 @@ class Context:
             Rejected: The other handler has raised it.
             CallFailed: The message has become a dead letter, or there is no channel to the agent and back.
             CallCancelled: Somebody has cancelled the message.
-            CallDeadlock: This call closes a circle of agents that wait for each other.
+            CallDeadlock: This call would complete a cycle of agents that wait for each other.
             CallTimeout: No answer came in time. The other agent still handles the message.
-            LocalProtocolError: The call has diverged, is made after the turn, or inside a step that must not be repeated.
+            LocalProtocolError: The call diverged, or is made after the turn or inside a step that must not be repeated.
             SnapshotError: As for `send`.
         """
         self.check_open()
-        host, known = self.host, agent_id(target)
+        host = self.host
+        known = agent_id(target)
         assert host.caller is not None, "calls need a scheduler"
         refuse_in_step(host.id, "a call")
         if diverged not in {"refuse", "replay", "anew"}:
@@ -492,14 +497,15 @@ class Context:
             key: The timer replaces this agent's timer with the same key, and `cancel_timer` can end it.
 
         Raises:
-            ValueError: It is no duration of 0 seconds to a century.
+            ValueError: The duration is not between 0 seconds and a century.
             Unsavable: As for `send`.
         """
-        delay, timer = duration_ns("after", seconds), None if key is None else Timer(self._own_key(key))
+        delay = duration_ns("after", seconds)
+        timer = None if key is None else Timer(self._own_key(key))
         self.set_timer(delay, self.host.registry.encode(message, self.host.id), timer)
 
     def at(self, when: datetime, message: object, *, key: str | None = None) -> None:
-        """As `after`, for a moment. If that is over, the message comes at once.
+        """Like `after`, but at a point in time. If that time has passed, the message is delivered immediately.
 
         Raises:
             ValueError: `when` has no time zone, or is more than a century away.
@@ -510,26 +516,29 @@ class Context:
     def every(
         self, schedule: float | str | timedelta, message: object, *, zone: str | tzinfo = "UTC", key: str | None = None
     ) -> str:
-        """Send a message to this agent itself again and again. For all times that were missed, it comes once.
+        """Send a message to this agent itself on a recurring schedule. Missed times are coalesced into one message.
 
-        The schedule is saved, and stays as it is when the code changes. One that the class declares with `every` follows the code.
+        The schedule is saved, and does not change with the code. To follow the code, declare it on the class with
+        `every`.
 
         Args:
             schedule: A cron expression, such as ``"0 9 * * 1-5"``, or a duration as for `after`.
             message: As for `send`.
             zone: The time zone of a cron expression, such as ``"Europe/Berlin"``.
-            key: As for `after`. Default: one that is made of the other arguments, so the same call again adds nothing.
+            key: As for `after`. By default it is derived from the other arguments, so repeating the call adds nothing.
 
         Returns:
             The key, for `cancel_timer`.
 
         Raises:
-            ValueError: The schedule or the zone is none.
+            ValueError: The schedule or the time zone is invalid.
         """
-        rule, content = read_schedule(schedule, zone), self.host.registry.encode(message, self.host.id)
+        rule = read_schedule(schedule, zone)
+        content = self.host.registry.encode(message, self.host.id)
         if key is None:
             key = f"every {blake3(msgspec.msgpack.encode((rule, content))).hexdigest(length=8)}"
-        now, at_start = self.wall(), self._message.type == START_TYPE
+        now = self.wall()
+        at_start = self._message.type == START_TYPE
         cls: type = type(self.host.agent)
         by = BY_START + start_digest(cls) if at_start else BY_HANDLER
         self.set_timer(0, content, Timer(self._own_key(key), next_time(rule, now, now), rule, set_by=by))
@@ -538,7 +547,7 @@ class Context:
     def cancel_timer(self, key: str) -> None:
         """End the timer or schedule with this key, if there is one, when the turn commits.
 
-        Its message does not come any more, even if it is due already and waits behind this one.
+        Its message is not delivered, even if it is already due and waiting in the mailbox.
         """
         self.set_timer(0, (CANCEL_TIMER_TYPE, 1, b"\xc0"), Timer(self._own_key(key)))
 
@@ -546,24 +555,24 @@ class Context:
         cls = type(self.host.agent)
         if (checked := checked_key(key)) in cls.__cleancut_schedules__:
             raise ValueError(
-                f"{cls.__name__} declares the schedule {checked!r}, so the next start would undo a change of it: use another key, "
-                "or set the schedule with ctx.every in place of declaring it"
+                f"{cls.__name__} declares the schedule {checked!r}, so the next start would undo any change to it: "
+                "use another key, or set the schedule with ctx.every instead of declaring it"
             )
         return checked
 
     def set_timer(self, delay: int, content: tuple[str, int, bytes], timer: Timer | None) -> None:
-        """For the participant, not for handlers. `content`: type, version and body of the message."""
-        made = self._envelope(self.host.id, content, timer)
+        """Internal: add a timer to the turn. `content` is the message's type, version and body."""
+        delivery = self._envelope(self.host.id, content, timer)
         timers = self.timers = self.timers or []
-        timers.append((delay, *made))
+        timers.append((delay, *delivery))
 
     def wall(self) -> int:
-        """For the participant, not for handlers: see `Caller.time_of_day`."""
+        """Internal: the unrecorded wall-clock time, in nanoseconds since 1970."""
         assert self.host.caller is not None, "turns have a scheduler"
         return self.host.caller.time_of_day()
 
     def emit(self, sink: SinkName | str, payload: object) -> None:
-        """Give something to the world outside. It reaches the sink once, when it cannot be rolled back any more.
+        """Send an output to an external sink. It is delivered once, when it can no longer be rolled back.
 
         The output is part of the turn: if the turn raises, it is dropped. Otherwise it waits until the epoch that
         contains this turn is committed (with turn durability: until the turn is logged). Crashes and rollbacks do not
@@ -594,7 +603,7 @@ class Context:
             raise Overloaded(f"agent {host.id} cannot emit to {name!r} now: {host.emits_refused}")
         data = encode_payload(payload, host.id)
         if len(data) > MESSAGE_BYTES_MAX:
-            raise LimitExceeded(f"output of {len(data)} bytes to {name!r}; at most {MESSAGE_BYTES_MAX} are emitted")
+            raise LimitExceeded(f"output of {len(data)} bytes to {name!r} exceeds the limit of {MESSAGE_BYTES_MAX}")
         outputs = self.outputs = self.outputs or []
         ordinal = len(outputs)
         if ordinal >= OUTPUTS_MAX:
@@ -602,13 +611,13 @@ class Context:
         outputs.append((output_id(self.turn_id, host.id_bytes, ordinal), name, data))
 
     def stream(self, item: object) -> None:
-        """Show something at once to those who listen to this call, or to the one from outside that has led to it.
+        """Stream an item immediately to the listeners of this call, or of the external call that led to it.
 
         It never waits, and works in any thread and inside any step. Nothing is saved, and a finished step does not
         stream again. Without such a call, and after the turn, the item is dropped.
 
         Raises:
-            Unsavable: A handler could not return this either.
+            Unsavable: The item cannot be encoded. The rules are those for a handler's return value.
         """
         if (caller := self.host.caller) is not None and caller.streams is not None:
             caller.streams.stream(self, item)
@@ -632,40 +641,40 @@ class Context:
         timeout: object = DEFAULT_LIMIT,
         **keywords: Any,  # noqa: ANN401 - as the function's
     ) -> Awaitable[Any]:
-        """Do something to the world outside once, whatever crashes or is rolled back. Await the result.
+        """Perform an external side effect once, despite crashes and rollbacks. Await the result.
 
         A durable claim is written before the call, and the result after it. When the turn runs again, for whatever
-        reason, the same step returns the recorded result, or raises the error that the handler had caught. Steps may run
-        side by side, race each other and have time limits: their ends come again in the same order.
+        reason, the same step returns the recorded result, or raises the error that the handler caught. Steps may run
+        concurrently, race each other and have timeouts: their outcomes are replayed in the recorded order.
 
         Args:
             function: ``async def``, or a plain function, which runs in a thread. If it has an argument ``token``, it
-                gets the token of the step: 32 hex digits that always belong to this place. Pass it on to the other
-                side.
+                gets the step's id: 32 hex digits that are the same on every replay. Pass it to the external service
+                as an idempotency key.
             arguments: The function's arguments.
             key: What this step is about, if you know it: ``key=order.id``. The step is then done once for this key, in
                 whichever turn of this agent, and in whatever order messages arrive. The token belongs to the key, too.
                 Every later step with the key returns the same result, for as long as the effect ledger keeps the entry.
-                Give a key where a turn acts because something is complete, first, or too much: after a rollback,
-                another message may be the one that completes it. Without a key the step is known by its place.
-            name: The step's name; default: the function's. A step that is renamed is another step.
-            retry: How often the function is called at most when it raises, and with which pauses. It needs `idempotent`
+                Use a key if a turn acts on a condition such as "complete", "first" or "over the limit": after a
+                rollback, another message may trigger it. Without a key, the step is identified by its position.
+            name: The step's name; default: the function's. Renaming a step makes it a different step.
+            retry: The maximum number of attempts if the function raises, and the backoff. It needs `idempotent`
                 or `resolve`, since a call that raised may have done its work.
-            resolve: ``async def resolve(token)``. It is asked what became of a call that was begun and has no recorded
-                end, or that the agent may have made at a participant whose effect ledger is not known here. It returns
+            resolve: ``async def resolve(token)``. Looks up a call that was started and has no recorded outcome, or
+                that the agent may have made at a participant whose effect ledger is unreachable. It returns
                 the result, `DidNotHappen()` or `InDoubt()`. See also `cleancut.adapters.WithSteps`.
-            idempotent: The call may be repeated: the other side acts on a token only once, or the function only reads.
-                Or the function is made of steps: only with this can it take steps, call agents and ask questions.
-            repeatable: True: the call may be repeated because its answer varies anyway, as a model's does. It has the
-                effect of `idempotent`. A result that was recorded stands, also if the arguments have changed. If its turn
-                is cancelled, or goes on without it, its function is cancelled, too.
+            idempotent: The call may be repeated: the external service deduplicates by token, or the function only
+                reads. It is also required for a function that itself takes steps, calls agents or asks questions.
+            repeatable: True: the call may be repeated because its answer varies anyway, as a model's does. It implies
+                `idempotent`. A recorded result is used even if the arguments have changed. If the turn is cancelled,
+                or continues without the result, the function is cancelled too.
             codec: A `Codec` for a result that cannot be saved as it is.
             intent: What must be the same when the turn runs again; default: all arguments.
             diverged: What happens when the intent is not the same. ``refuse`` parks the turn with `StepDiverged`.
                 ``replay`` takes the recorded result. ``ask`` asks a question: the answer ``replay`` takes the result,
                 any other one refuses. ``again`` runs a `repeatable` function again, which finds its inner steps.
-            timeout: Seconds after which a call of the function or of `resolve` is given up with `TimeoutError`. Nobody
-                knows then whether the step happened. It is resolved, repeated, or in doubt, as if the function had
+            timeout: Seconds after which a call of the function or of `resolve` is abandoned with `TimeoutError`. It is
+                then unknown whether the step happened. It is resolved, repeated, or in doubt, as if the function had
                 raised. It may also be a `timedelta`, or a text such as ``"2h"``. Default: 15 minutes; None: no limit.
             keywords: More arguments of the function. An argument with the name of a setting above needs
                 `functools.partial`; only ``key``, ``timeout``, ``repeatable`` and a ``codec`` that is no `Codec` are
@@ -678,9 +687,9 @@ class Context:
         Raises:
             StepFailed: The function raised it, now or when the step was first done.
             Exception: Any other error that the function raised at its last attempt.
-            Parking: The step is in doubt, has diverged, or is new while an earlier one is left over. The turn is
+            Parking: The step is in doubt, has diverged, or is new while a recorded one is unmatched. The turn is
                 parked, even if the handler catches this.
-            ValueError: The key is empty or None, or another setting makes no sense.
+            ValueError: The key is empty or None, or another setting is invalid.
             Unsavable: The intent, the key or the result cannot be saved.
             LocalProtocolError: Inside a step that must not be repeated, after the turn, or without an effect ledger.
         """
@@ -738,7 +747,7 @@ class Context:
         intent: object = EVERYTHING,
         diverged: OnDiverged = "refuse",
     ) -> Awaitable[Any]:
-        """Ask somebody outside a question. Await the answer.
+        """Ask a person or an external system a question. Await the answer.
 
         The agent handles nothing else meanwhile. Each cut records the question, with the time that is left. The
         question keeps its token through restarts and rollbacks, and an answer is never lost.
@@ -776,7 +785,7 @@ class Context:
     def random(self) -> Random:
         """A `random.Random` that gives the same numbers whenever the turn runs. It is not for secrets.
 
-        Each lane has its own, so ask ``ctx`` for it in the task that draws.
+        Each lane has its own generator, so get it from ``ctx`` in the task that uses it.
         """
         self._caller_for("random")
         if (context := self.acting()) is not self:
@@ -784,8 +793,8 @@ class Context:
         lane = self.current_lane()
         if lane.random is None:
             lanes = self._lanes = self._lanes or Lanes()
-            made = Random(self._seed("random", lane.name))  # noqa: S311 - as the docstring says
-            lane.random = lanes.randoms.setdefault(lane.name, made)
+            generator = Random(self._seed("random", lane.name))  # noqa: S311 - as the docstring says
+            lane.random = lanes.randoms.setdefault(lane.name, generator)
         return lane.random
 
     def uuid(self) -> UUID:
@@ -798,13 +807,13 @@ class Context:
 
     @_from_anywhere
     def sleep(self, duration: float | str | timedelta) -> Awaitable[None]:
-        """Wait for a time. Its end stays the same through restarts. The agent handles nothing else meanwhile.
+        """Wait for a duration. The deadline survives restarts. The agent handles nothing else meanwhile.
 
         Args:
             duration: Seconds, a `timedelta`, or a text such as ``"2h"``.
 
         Raises:
-            ValueError: It is no duration of 0 seconds to a century.
+            ValueError: The duration is not between 0 seconds and a century.
             LocalProtocolError: Inside a step that must not be repeated, or after the turn.
         """
         ns = duration_ns("sleep", duration)
@@ -812,21 +821,21 @@ class Context:
 
     @contextmanager
     def lane(self, name: str) -> Iterator[None]:
-        """Name the strand of the turn that runs in this ``with`` block, and in the tasks that it starts.
+        """Name the lane (branch of the turn) that runs in this ``with`` block and in the tasks that it starts.
 
-        A turn that runs again tells equal steps apart by their lanes. Each task is a lane, numbered in the order in which
-        tasks are started. Give names where that order varies, as in frameworks: ``with ctx.lane(tool_call.id):``.
+        Replay distinguishes equal steps by their lanes. Each task is a lane, numbered in the order in which tasks are
+        started. Use names where that order varies, as in frameworks: ``with ctx.lane(tool_call.id):``.
         """
         self._caller_for("lane()")
         before = LANE.set((INNER.get() or self).current_lane().named(str(name)))
         try:
             yield
         finally:
-            if not self.closed:  # else the collector may run this, in any context
+            if not self.closed:  # otherwise the garbage collector may be running this, in any context
                 LANE.reset(before)
 
     def current_lane(self) -> Lane:
-        """For the participant, not for handlers."""
+        """Internal: the lane of the running task."""
         lane = LANE.get() or self._lane
         if lane is None:
             lane = self._lane = Lane()
@@ -836,7 +845,7 @@ class Context:
         return lanes.like(lane)
 
     def acting(self) -> Context:
-        """For the participant, not for handlers: this context, or that of the step in whose function the code runs."""
+        """Internal: the context of the step whose function is running, or else this context."""
         inner = self if self.within else INNER.get()
         if inner is None or self.closed or inner.host is not self.host:
             return self
@@ -846,27 +855,32 @@ class Context:
     def commit(self) -> Awaitable[None]:
         """End this turn and begin the next one for the same message, without leaving the handler. Await it.
 
-        State, sends, timers and outputs take effect, and the turn's finished steps are forgotten. The caller goes on
-        waiting, and no other message comes between. After a crash, a rollback, a move or a failed attempt, the handler
-        starts from its top with the state of the last commit. So it must know from that state, or from `committed`, where
-        to go on. If other tasks of the turn are in steps, questions, calls or `sleep`, the commit waits for their ends.
+        State, sends, timers and outputs take effect, and the turn's finished steps are discarded. The caller keeps
+        waiting, and no other message is handled in between. After a crash, a rollback, a move or a failed attempt, the
+        handler restarts from the top with the state of the last commit. It must work out where to resume from that
+        state, or from `committed`. The commit waits for any steps, questions, calls or `sleep` in the turn's other
+        tasks.
 
         Raises:
             Unsavable: A part of the state cannot be saved. Nothing has taken effect.
-            Parking: An earlier run has done a step to which this one has not come. The turn is parked.
+            Parking: An earlier run completed a step that this run has not reached. The turn is parked.
             LocalProtocolError: Inside a step, after `forget`, or after the turn.
         """
         if self.within or IN_STEP.get():
             raise LocalProtocolError(
-                f"agent {self.self_id}: ctx.commit() inside of step {IN_STEP.get()}, which belongs to the turn that would "
-                "end; commit in the handler, or call the function without ctx.step"
+                f"agent {self.self_id}: ctx.commit() inside of step {IN_STEP.get()} would end the step's own turn; "
+                "commit in the handler, or call the function without ctx.step"
             )
         return self._caller_for("commit()").commit(self)
 
     def begin_after_commit(self, message: Envelope) -> None:
-        """For the participant, not for handlers."""
-        self.turn_id, self.committed, self.attempt = message.turn_id, message.commits, 1
-        self.sends, self._ordinal, self.calls = [], 0, None
+        """Internal: reset this context for the message's next turn."""
+        self.turn_id = message.turn_id
+        self.committed = message.commits
+        self.attempt = 1
+        self.sends = []
+        self._ordinal = 0
+        self.calls = None
         self.timers = self.epoch_requests = self.outputs = ()
         self._lanes = Lanes(self._lanes)
         for name, random in self._lanes.randoms.items():
@@ -874,28 +888,29 @@ class Context:
 
     @property
     def blocking(self) -> BlockingContext:
-        """This context for any thread below the turn: ``ctx.blocking.step(...)`` returns its result, without ``await``."""
+        """This context for threads that the turn starts: ``ctx.blocking.step(...)`` returns without ``await``."""
         if self._blocking is None:
             caller = self.host.caller
             assert caller is not None, "turns have a scheduler"
             self._blocking = BlockingContext(self, lambda call: caller.threads.wait(self, call), on_loop=True)
         return self._blocking
 
-    def _seed(self, what: str, lane: str) -> bytes:
-        parts = ("cleancut chance", self.within or self.turn_id, self.host.id_bytes, lane, what)
+    def _seed(self, purpose: str, lane: str) -> bytes:
+        parts = ("cleancut chance", self.within or self.turn_id, self.host.id_bytes, lane, purpose)
         return blake3(msgspec.msgpack.encode(parts)).digest(length=16)
 
-    def _caller_for(self, what: str) -> Caller:
+    def _caller_for(self, method: str) -> Caller:
         self.check_open()
         if (step := IN_STEP.get()) and INNER.get() is None:
             raise LocalProtocolError(
-                f"agent {self.self_id}: ctx.{what} inside of step {step}, which does not run again; use Python's own there"
+                f"agent {self.self_id}: ctx.{method} inside of step {step}, which does not run again; "
+                "use the standard library there"
             )
         assert self.host.caller is not None, "turns have a scheduler"
         return self.host.caller
 
     async def in_doubt(self) -> tuple[DoubtfulStep, ...]:
-        """Steps of this agent that were begun and have no recorded end. `on_restored` can look into them.
+        """This agent's steps that were started and have no recorded outcome. `on_restored` can inspect them.
 
         It need not do so: when a step's turn runs again, the step is resolved, repeated or parked, as its settings say.
         Steps that the agent made at another participant are known here only if all participants share one effect
@@ -922,12 +937,12 @@ class Context:
         return self.calls, steps
 
     def forget(self) -> None:
-        """End this agent when the turn commits, with its state, timers, dead letters and messages to itself.
+        """Delete this agent when the turn commits, with its state, timers, dead letters and messages to itself.
 
-        The turn's other messages, its outputs and its answer still leave. The next message begins a new agent.
+        The turn's other messages, its outputs and its answer are still sent. The next message creates a new agent.
 
         Raises:
-            LocalProtocolError: The agent has not begun on demand, or this is its ``on_start``.
+            LocalProtocolError: This is not an on-demand agent, or this is its ``on_start``.
         """
         self._check_place("ctx.forget")
         if why := self.host.forget_refused():
@@ -948,13 +963,14 @@ class Context:
                 f"agent {self.self_id}: the context was used after its turn; what a turn started must not outlive it"
             )
 
-    def _check_place(self, what: str) -> None:
+    def _check_place(self, method: str) -> None:
         """Raise if the turn is over, and warn if this is the function of a step."""
         self.check_open()
         if step := IN_STEP.get():
             warn_once(
-                f"step {step} of an agent {self.self_id.partition('/')[0]} has called {what}. A finished step does not run "
-                "again, so that is lost if its turn runs again. Return what is needed from the step, and call it in the handler"
+                f"step {step} of an agent {self.self_id.partition('/')[0]} has called {method}. "
+                "A finished step does not run again, so that is lost if its turn runs again. "
+                "Return what is needed from the step, and call it in the handler"
             )
 
     def _envelope(
@@ -967,11 +983,11 @@ class Context:
         ordinal = self._ordinal
         if ordinal >= SENDS_MAX:
             raise LimitExceeded(f"agent {host.id}: more than {SENDS_MAX} messages in one turn")
-        # As `child_id`, with a hasher that is there. To make one costs twice as much as to use one.
+        # Same as `child_id`, but reuses a hasher: creating one costs twice as much as using one.
         hasher = host.hasher
         hasher.reset()
         hasher.update(self.turn_id + host.id_bytes + (ordinal.to_bytes(4, "big") if ordinal else b"\0\0\0\0"))
-        # The schedule's own turn hands no origin on: see `Envelope.origin`.
+        # A schedule's internal tick does not propagate the origin: see `Envelope.origin`.
         origin = "" if timer is not None and timer.of_tick else self._message.begun_by or self._message.origin
         envelope = Envelope(
             hasher.digest(MESSAGE_ID_BYTES),

@@ -1,4 +1,4 @@
-"""`Restoration`: what an agent is told after a restore, and the message that carries it."""
+"""`Restoration`, the argument of `Agent.on_restored`, and the internal message that carries it."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ RESTORED_TYPE = "cleancut.restored"
 
 
 class Restoration(msgspec.Struct, frozen=True, kw_only=True):
-    """What `Agent.on_restored` is told. `Context.in_doubt` tells which steps are in doubt."""
+    """Describes a restore to `Agent.on_restored`. `Context.in_doubt` lists the steps in doubt."""
 
     epoch: int
     """The epoch from which the agent's state comes."""
     incarnation: int
-    """The incarnation that begins."""
+    """The incarnation (recovery generation of the cluster) that starts with this restore."""
     host: str
     """The participant that hosted the agent at the cut."""
     running: bool = False
@@ -36,27 +36,29 @@ class Restoration(msgspec.Struct, frozen=True, kw_only=True):
     in_flight: int = 0
     """Messages that were on their way to the agent. They are handled after those in the mailbox."""
     timers: int = 0
-    """Timers that run on."""
+    """The number of pending timers."""
     overdue: int = 0
     """Timers that became due meanwhile. Their messages come at once, behind the others."""
     session: int = 0
     """0: the whole cluster went back to the epoch. Otherwise (durability ``turn``) only this participant restarted,
     with this session, and nothing was undone: the agent's state includes the turns of the log. If the agent
-    wakes, this is another number at each waking."""
+    wakes from sleep, the number is different at each wake-up."""
     was: str = ""
     """The agent's name in the epoch, if it was another one."""
     slept: bool = False
-    """The agent wakes from sleep. `epoch` and `host` are those of this moment."""
+    """The agent wakes from sleep. `epoch` and `host` are then the current ones."""
 
 
-def restored_message(agent: AgentId, cluster: ClusterIdentity, what: Restoration, number: int = 0) -> Delivery:
-    """The message for which `on_restored` is called, as the first turn. `number` counts the wakings of a session."""
+def restored_message(agent: AgentId, cluster: ClusterIdentity, restoration: Restoration, number: int = 0) -> Delivery:
+    """The message that triggers `on_restored`. `number` counts the wake-ups within a session."""
     # Programs use ``key=(what.incarnation, what.session)`` for a step that is to be done each time.
-    what = msgspec.structs.replace(what, session=what.session << 32 | number) if number else what
-    text = f"{RESTORED_TYPE}\0{cluster}\0{agent}\0{what.incarnation}"
-    if what.session:
-        # An agent may move to the same participant twice in one session. It comes out of another epoch then.
-        text += f"\0{what.session}\0{what.epoch}"
+    restoration = (
+        msgspec.structs.replace(restoration, session=restoration.session << 32 | number) if number else restoration
+    )
+    text = f"{RESTORED_TYPE}\0{cluster}\0{agent}\0{restoration.incarnation}"
+    if restoration.session:
+        # An agent may move to the same participant twice in one session, but then from different epochs.
+        text += f"\0{restoration.session}\0{restoration.epoch}"
     identity = blake3(text.encode()).digest(length=MESSAGE_ID_BYTES)
-    envelope = Envelope(identity, agent, agent, RESTORED_TYPE, 1, msgspec.msgpack.encode(what))
+    envelope = Envelope(identity, agent, agent, RESTORED_TYPE, 1, msgspec.msgpack.encode(restoration))
     return envelope, encode_envelope(envelope)

@@ -1,12 +1,12 @@
-"""What turns stream, and what is kept of it for the listeners of one call from outside. Pure.
+"""Encodes the items of `Context.stream`, and buffers them for the listeners of an external call. No I/O.
 
 Rules:
-    * A stream is a side channel. No epoch and no log has it, and a turn never waits for it.
-    * When a turn or a step runs again, what it has streamed is void. The stream then gets a new *edition*, which has only
-      the items that still stand.
-    * A listener's place is the id of its last event: the edition, and a number. With any other edition it is told
-      `Restarted`, and reads from the beginning. A new process has new editions, so a crash needs no rule of its own.
-    * What is lost on the way, or has made room, is told as `Missed`.
+    * A stream is a side channel. It is in no epoch or log, and a turn never waits for it.
+    * When a turn or a step runs again, the items that it streamed are invalid. The stream then gets a new *edition*,
+      which has only the items that are still valid.
+    * A listener's position is the id of its last event: an edition and a number. If the edition has changed, it gets
+      `Restarted`, and reads from the beginning. A new process has new editions, so a crash needs no special rule.
+    * Items that were lost in transit or evicted from the buffer are reported as `Missed`.
 """
 
 from __future__ import annotations
@@ -29,55 +29,55 @@ _ITEM_COST: Final = 200
 _TURNS_MAX: Final = 4_096
 _TYPES_MAX: Final = 1_024
 WORDS: Final = "words of "
-"""With the speaker behind it, this is the name of the type of `Words`."""
+"""The prefix of a `Words` item's type name. The speaker follows it."""
 _LOST: Final = "the agent has been restored or moved"
 
 
 class Restarted(Plain, frozen=True):
-    """In a stream: forget all items so far, because a turn or a step runs again. Those that still stand come again.
+    """In a stream: discard all items so far, because a turn or a step runs again. Items still valid are sent again.
 
-    A step that streams this takes its own items back.
+    A step can stream this to retract its own items.
     """
 
     reason: str = ""
-    """For people."""
+    """A human-readable explanation."""
 
 
 class Words(str):  # noqa: SLOT000 - a text cannot have further slots
-    """In a stream: a text that says whose it is. Over HTTP, and with ``item=``, it is a plain text."""
+    """In a stream: a string with a speaker. Over HTTP, and with ``item=``, it is a plain string."""
 
     speaker: str
     """Such as the name of an agent of a framework, or the path of a graph's node."""
 
     def __new__(cls, text: str, speaker: str = "") -> Self:
-        """Make the words."""
+        """Create a string that is attributed to `speaker`."""
         words = super().__new__(cls, text)
         words.speaker = speaker
         return words
 
 
 class Missed(Plain, frozen=True):
-    """In a stream: some items are left out here. The listener was too slow or too late, or they were lost on the way."""
+    """In a stream: some items are missing here. The listener was too slow or too late, or they were lost in transit."""
 
     count: int
 
 
 class Record(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """An item on its way to the stream, or the news that something runs again."""
+    """An item in transit to the stream's buffer, or a notice that a turn or step runs again."""
 
     turn: bytes
     run: str
     """Names one attempt of that turn, in one process."""
     number: int
-    """Among the records of the run, from 1."""
+    """The sequence number within the run, from 1."""
     steps: tuple[int, ...]
-    """The calls of steps' functions in which it was made, the outermost first."""
+    """The `StepSource.number` of each enclosing step, outermost first."""
     type: str
-    """See `encode_answer`; "": it is no item. The last of `steps` runs again then, or else the turn."""
+    """The item's type name. Empty in a notice that the last of `steps`, or else the turn, runs again."""
     value: bytes
     """Empty: the item was too large."""
     by: str = ""
-    """For people: why items are void."""
+    """A human-readable reason why earlier items are invalid."""
 
 
 class Event(NamedTuple):
@@ -87,19 +87,19 @@ class Event(NamedTuple):
     name: str
     """See `protocol.streams`."""
     data: Any
-    """Of an item: its type's name and its encoding. Otherwise the fields of `Restarted` or `Missed`."""
+    """For an item, its type name and its encoding. Otherwise the fields of `Restarted` or `Missed`."""
 
 
 class StepSource:
-    """One call of a step's function. It is the value of `STEP_SOURCE` in the ``with`` block, and in what that starts."""
+    """One call of a step's function. It is the `STEP_SOURCE` inside the ``with`` block and the tasks started there."""
 
     __slots__ = ("_before", "number", "outer", "over", "unheard", "usage")
 
     def __init__(self, usage: dict[str, Any] | None = None) -> None:
         self.number = 0
-        """It gets one with its first item."""
+        """Assigned when it streams its first item."""
         self.usage = {} if usage is None else usage
-        """What it has reported (`participant.agents.steps.usage`), with the attempts before."""
+        """The reported usage (`participant.agents.steps.usage`), including earlier attempts."""
         self.over = False
         self.unheard = False
         """No turn waits for the step."""
@@ -110,7 +110,7 @@ class StepSource:
 
     def __exit__(self, kind: object, error: object, traceback: object) -> None:
         self.over = True
-        if kind is not GeneratorExit:  # the collector may run this, in any context
+        if kind is not GeneratorExit:  # the garbage collector may run this, in any context
             STEP_SOURCE.reset(self._before)
 
 
@@ -131,7 +131,8 @@ class TurnSource(msgspec.Struct):
         while step is not None:
             if not step.number:
                 step.number = self.steps = self.steps + 1
-            steps, step = (step.number, *steps), step.outer
+            steps = (step.number, *steps)
+            step = step.outer
         self.records += 1
         return Record(self.turn, self.run, self.records, steps, name, value, by)
 
@@ -162,7 +163,7 @@ def encode_item(item: object, agent: str) -> tuple[str, bytes]:
     """The name of an item's type, and its encoding, which is empty if it is too large.
 
     Raises:
-        Unsavable: It would not come back as it is.
+        Unsavable: The item would not survive a round trip unchanged.
     """
     if isinstance(item, Words):
         value = schema_of(str).encode(str(item), agent, "streamed item")
@@ -179,7 +180,7 @@ def encode_item(item: object, agent: str) -> tuple[str, bytes]:
 
 
 class _Heard(msgspec.Struct):
-    """What has come from one turn."""
+    """The current run and last sequence number received from one turn, and its superseded runs."""
 
     run: str
     number: int = 0
@@ -190,8 +191,8 @@ class Buffer:
     """The stream of one call from outside.
 
     Args:
-        agent: That was called.
-        name: No other buffer of the cluster has had it.
+        agent: The agent that was called.
+        name: A name that is unique in the cluster, and never reused.
     """
 
     def __init__(self, agent: str, name: str) -> None:
@@ -203,28 +204,29 @@ class Buffer:
         self._restarts = 0
         self._reason = _LOST
         self._kept: deque[Record | int] = deque()
-        """A number stands for so many items that are lost."""
+        """An integer stands for that many lost items."""
         self._dropped = 0
-        """How many were before the first that is kept."""
+        """How many entries have been evicted from the front."""
         self._heard: dict[bytes, _Heard] = {}
 
     def take(self, record: Record) -> None:
         """Add a record. The network may have lost earlier ones, and may bring one twice."""
-        heard = self._heard.pop(record.turn) if record.turn in self._heard else _Heard(record.run)
-        self._heard[record.turn] = heard
+        progress = self._heard.pop(record.turn) if record.turn in self._heard else _Heard(record.run)
+        self._heard[record.turn] = progress
         if len(self._heard) > _TURNS_MAX:
             del self._heard[next(iter(self._heard))]
-        if record.run in heard.former:
+        if record.run in progress.former:
             return
-        if record.run != heard.run:
-            heard.former = [*heard.former[-7:], heard.run]
-            heard.run, heard.number = record.run, 0
+        if record.run != progress.run:
+            progress.former = [*progress.former[-7:], progress.run]
+            progress.run = record.run
+            progress.number = 0
             self._void(record.turn, (), record.by or "a turn runs again")
-        if record.number <= heard.number:
+        if record.number <= progress.number:
             return
-        if lost := record.number - heard.number - 1:
+        if lost := record.number - progress.number - 1:
             self._add(lost)
-        heard.number = record.number
+        progress.number = record.number
         if record.type:
             self._add(record if record.value else 1)
         elif record.steps:
@@ -238,14 +240,16 @@ class Buffer:
             self._dropped += 1
 
     def _void(self, turn: bytes, steps: tuple[int, ...], by: str) -> None:
-        def stands(each: Record | int) -> bool:
-            return isinstance(each, int) or each.turn != turn or each.steps[: len(steps)] != steps
+        def is_valid(entry: Record | int) -> bool:
+            return isinstance(entry, int) or entry.turn != turn or entry.steps[: len(steps)] != steps
 
-        kept = deque(filter(stands, self._kept))
+        kept = deque(filter(is_valid, self._kept))
         if len(kept) < len(self._kept) or self._dropped:
-            self._kept, self.size = kept, sum(map(_cost, kept))
+            self._kept = kept
+            self.size = sum(map(_cost, kept))
             self._restarts += 1
-            self._edition, self._reason = f"{self._name}.{self._restarts}", by
+            self._edition = f"{self._name}.{self._restarts}"
+            self._reason = by
 
     def empty(self) -> None:
         """Free the memory. The numbers stay, so a listener learns what it has missed."""
@@ -272,7 +276,8 @@ class Buffer:
         for entry in reversed(waiting):
             if size and size + _cost(entry) > STREAM_ITEM_BYTES_MAX:
                 break
-            size, number = size + _cost(entry), number + 1
+            size = size + _cost(entry)
+            number = number + 1
             name, data = (MISSED, {"count": entry}) if isinstance(entry, int) else (ITEM, (entry.type, entry.value))
             events.append(Event(event_id(self._edition, number), name, data))
         return events

@@ -1,5 +1,5 @@
-"""The effect ledger: what was done to the world outside, by position in the program. It does not roll back.
+"""The effect ledger: the durable record of steps and questions. It is never rolled back.
 
-`entries` is what it holds, `ledger` the rules, `backend` what a place to keep it provides, `steps` one step's way through it.
-Pure; files and Redis are in `participant.runtime`.
+`entries` defines its records, `ledger` its rules, and `backend` the storage interface. No I/O: the backends that use
+files and servers are in `participant.runtime`.
 """

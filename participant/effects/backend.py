@@ -1,4 +1,4 @@
-"""What a place that keeps an effect ledger provides, what all of our own share, and one in memory."""
+"""The storage interface of the effect ledger, a base class for the built-in backends, and an in-memory backend."""
 
 from __future__ import annotations
 
@@ -17,66 +17,67 @@ Rule: TypeAlias = Callable[[EffectLedger], tuple[list[Change], Claimed | Known]]
 
 
 class EffectBackend(Protocol):
-    """An effect ledger of your own, for ``Participant(effects=...)``. Whatever a method returns must be durable by then.
+    """A custom effect ledger, for ``Participant(effects=...)``. Changes must be durable before a method returns.
 
-    The rules are those of `participant.effects.ledger.EffectLedger`, and `MemoryEffects` is the shortest backend. Each method
-    raises `FencedError` for a fencing token that is older than the newest one seen, and `StoreError` if the ledger is broken
-    for good. It raises `Unreachable` if the ledger does not answer; then it may have acted, and is called again.
+    `participant.effects.ledger.EffectLedger` defines the rules, and `MemoryEffects` is the simplest backend. Each
+    method raises `FencedError` for a fencing token that is older than the newest one seen, and `StoreError` if the
+    ledger is permanently broken. It raises `Unreachable` if the ledger does not answer; the operation may then have
+    taken effect, and is retried.
 
     These members are optional:
 
-    - ``ledger_name`` and ``covers(name) -> bool``, for a ledger that not all participants can ask. ``covers`` says whether it
-      has all steps of the ledger with that name. Without them it has all steps of the cluster.
+    - ``ledger_name`` and ``covers(name) -> bool``, for a ledger that not all participants can reach. ``covers`` says
+      whether it has all steps of the ledger with that name. Without them it has all steps of the cluster.
     - ``prepare()``, called before these two are used.
     - ``came_late()``, called if earlier processes of the participant may have had another ledger.
     - ``is_a_copy()``, called if the participant's folder is an older copy. These three run in a thread, and may block.
     - ``async expire(...)`` and ``async spare(...)``, as in `EffectLedger`. Without them only `prune` deletes entries.
     - ``archived_view()``, for a ledger that keeps old entries out of memory.
-    - ``async perhaps_undone(fence, *, of=None, closed_from=None)``, for a ledger that holds the steps of other participants, too.
-      It returns what `loose` does, and entries that were closed in the epoch ``closed_from`` or later. With ``of``, it returns
-      only those for whose agent ``of(agent)`` is true.
+    - ``async perhaps_undone(fence, *, of=None, closed_from=None)``, for a ledger that also holds the steps of other
+      participants. It returns the same as `loose`, plus the entries closed in epoch ``closed_from`` or later. With
+      ``of``, it returns only those for whose agent ``of(agent)`` is true.
     - ``statistics() -> dict[str, int]``, for `Participant.statistics`.
     """
 
     shared: bool
-    """Other participants use it, too: what one of them is told here, another may wait for."""
+    """Whether other participants use it too, so that one may record an answer for which another is waiting."""
 
     async def open(self, fence: FencingToken) -> None:
-        """Get ready to serve this life of the participant; older ones are refused from here on. Again with a later one is fine.
+        """Start serving this fencing token, and refuse older ones. It may be called again with a newer one.
 
         Raises:
-            ConfigError: The place cannot be used as it is set up.
+            ConfigError: The storage cannot be used as configured.
         """
         ...
 
     async def claim(self, entry: Entry, fence: FencingToken) -> Claimed | Known:
-        """See `EffectLedger.claim`."""
+        """Claim a step, or return its existing entry. See `EffectLedger.claim`."""
         ...
 
     async def take(self, token: str, fence: FencingToken, claim_id: bytes, *, before: bytes) -> Claimed | Known:
-        """See `EffectLedger.take`. Of a claim that is the caller's already, it confirms that it and the fence still are what they were."""
+        """Take over an unfinished claim, or confirm the caller's own claim and fence. See `EffectLedger.take`."""
         ...
 
     async def end(
         self, token: str, fence: FencingToken, claim_id: bytes, state: State, *, result: bytes = b"", reason: str = ""
     ) -> Claimed | Known:
-        """See `EffectLedger.end`."""
+        """Record a claim's outcome. See `EffectLedger.end`."""
         ...
 
     async def settle(self, token: str, fence: FencingToken, state: State, *, result: bytes = b"") -> Claimed | Known:
-        """See `EffectLedger.settle`. If it also takes ``reason``, as `end` does, the history says who has settled."""
+        """Record an operator's decision (`EffectLedger.settle`). Accept ``reason`` too, to record who made it."""
         ...
 
     async def accept(self, token: str, fence: FencingToken, intent: bytes) -> Known:
-        """See `EffectLedger.accept`."""
+        """Accept a recorded result for other arguments. See `EffectLedger.accept`."""
         ...
 
     async def place(self, token: str, places: tuple[Place, ...], fence: FencingToken) -> Known:
-        """See `EffectLedger.place`."""
+        """Reassign the entry of a rolled-back turn. See `EffectLedger.place`."""
         ...
 
     async def entry(self, token: str) -> Entry | None:
-        """What is known of a position."""
+        """The entry with this id, if any."""
         ...
 
     async def entries(self, states: Collection[State] = (State.CLAIMED,)) -> list[Entry]:
@@ -84,28 +85,28 @@ class EffectBackend(Protocol):
         ...
 
     async def loose(self) -> list[Entry]:
-        """See `EffectLedger.loose`."""
+        """The entries whose turns have not committed, or that were reassigned. See `EffectLedger.loose`."""
         ...
 
     async def close_turn(self, tokens: Iterable[str], after: int, fence: FencingToken) -> None:
-        """See `EffectLedger.close`. Need not be durable: what is lost is kept longer."""
+        """Record a turn's commit (`EffectLedger.close`). It need not be durable: a loss only delays pruning."""
         ...
 
     async def reopen(self, base: int, fence: FencingToken) -> None:
-        """See `EffectLedger.reopen`."""
+        """Record a rollback to epoch `base`. See `EffectLedger.reopen`."""
         ...
 
     async def prune(self, oldest: int, fence: FencingToken) -> int:
-        """See `EffectLedger.prune`; returns how many went."""
+        """Delete the entries that no retained epoch needs, and return their number. See `EffectLedger.prune`."""
         ...
 
     async def aclose(self) -> None:
-        """End; what was answered stays."""
+        """Close the backend. All acknowledged changes stay durable."""
         ...
 
 
 class RuledEffects(ABC):
-    """The operations on one entry. `EffectLedger` has their rules, and a backend only says how a rule's result is kept."""
+    """Implements the single-entry operations with `EffectLedger`'s rules. A subclass only stores the changes."""
 
     @abstractmethod
     async def _decide(self, what: Operation, token: str, fence: FencingToken, rule: Rule) -> Claimed | Known:
@@ -119,7 +120,7 @@ class RuledEffects(ABC):
         return await self._decide("claim", entry.token, fence, lambda ledger: ledger.claim(entry, fence))
 
     async def take(self, token: str, fence: FencingToken, claim_id: bytes, *, before: bytes) -> Claimed | Known:
-        """Go on with a claim that has no end, or confirm the caller's own."""
+        """Take over an unfinished claim, or confirm the caller's own."""
         return await self._decide(
             "take", token, fence, lambda ledger: ledger.take(token, fence, claim_id, before=before, at=self._now())
         )
@@ -127,7 +128,7 @@ class RuledEffects(ABC):
     async def end(
         self, token: str, fence: FencingToken, claim_id: bytes, state: State, *, result: bytes = b"", reason: str = ""
     ) -> Claimed | Known:
-        """Give a claim its end."""
+        """Record a claim's outcome."""
 
         def rule(ledger: EffectLedger) -> tuple[list[Change], Claimed | Known]:
             return ledger.end(token, fence, claim_id, state, result=result, reason=reason, at=self._now())
@@ -137,7 +138,7 @@ class RuledEffects(ABC):
     async def settle(
         self, token: str, fence: FencingToken, state: State, *, result: bytes = b"", reason: str = ""
     ) -> Claimed | Known:
-        """End a claim as a person says. `reason` has who that is."""
+        """Record an operator's decision about a claim. `reason` names the operator."""
 
         def rule(ledger: EffectLedger) -> tuple[list[Change], Claimed | Known]:
             return ledger.settle(token, fence, state, result=result, reason=reason, at=self._now())
@@ -146,17 +147,17 @@ class RuledEffects(ABC):
 
     async def accept(self, token: str, fence: FencingToken, intent: bytes) -> Known:
         """Let the recorded result count for another intent."""
-        found = await self._decide("accept", token, fence, lambda ledger: ledger.accept(token, fence, intent))
-        return Known(found.entry)
+        answer = await self._decide("accept", token, fence, lambda ledger: ledger.accept(token, fence, intent))
+        return Known(answer.entry)
 
     async def place(self, token: str, places: tuple[Place, ...], fence: FencingToken) -> Known:
         """Give the entry of an undone turn to another turn."""
-        found = await self._decide("place", token, fence, lambda ledger: ledger.place(token, places, fence))
-        return Known(found.entry)
+        answer = await self._decide("place", token, fence, lambda ledger: ledger.place(token, places, fence))
+        return Known(answer.entry)
 
 
 def applied(rule: Rule, entry: Entry | None) -> tuple[list[Change], Claimed | Known]:
-    """What a rule makes of an entry that lies on a server. If it changes nothing, the answer has this very object."""
+    """Apply a rule to an entry that was read from a server. If nothing changes, the answer holds the same object."""
     ledger = EffectLedger()
     if entry is not None:
         ledger.entries[entry.token] = entry
@@ -167,7 +168,7 @@ class MemoryEffects(RuledEffects):
     """A ledger that lives as long as this object: for tests. Share one among participants that come and go."""
 
     shared = False
-    """True has participants that share it look for what others were told."""
+    """Set it to True to make participants poll for answers and decisions that others have recorded."""
 
     def __init__(self) -> None:
         self.ledger = EffectLedger()
@@ -210,7 +211,7 @@ class MemoryEffects(RuledEffects):
 
 
 def by_time(entries: Iterable[Entry], states: Collection[State]) -> list[Entry]:
-    """Those in one of these states, oldest claim first."""
-    found = [entry for entry in entries if entry.state in states]
-    found.sort(key=lambda entry: (entry.claimed_at, entry.token))
-    return found
+    """The entries in one of these states, oldest claim first."""
+    matching = [entry for entry in entries if entry.state in states]
+    matching.sort(key=lambda entry: (entry.claimed_at, entry.token))
+    return matching

@@ -1,14 +1,14 @@
-"""One entry of the effect ledger, its token, and what its arguments were meant to be.
+"""The entries of the effect ledger, and the derivation of their ids (*tokens*).
 
 Rules:
-    * The token is a place: H(cluster, agent, input message id, kind, name, ordinal). Message ids are lineage, so work that
-      is done again after a rollback comes to the same tokens, whatever its arguments are this time. The cluster is its identity, not
-      its name: other clusters of that name ask the same bank.
-    * Where the author gives a *key*, the token is H(cluster, agent, kind, name, key), whatever place asks.
-    * The *intent* is what must not change between two times: the digest of the declared arguments. The text beside it is
-      for people, who must see both versions.
-    * An entry says who claimed it: participant, incarnation, session. What is older than the newest that the ledger knows of
-      cannot claim and cannot write a result.
+    * A step's id is a hash of its position: H(cluster, agent, message id, kind, name, ordinal). Message ids are
+      deterministic, so work that is repeated after a rollback gets the same ids, whatever its arguments are this time.
+      The cluster's random identity is used, not its name, because clusters with one name may call the same service.
+    * If the step has a *key*, its id is H(cluster, agent, kind, name, key), at any position.
+    * The *intent* is the digest of the arguments that must not change on replay. A readable form is stored with it,
+      so that an operator can compare both versions.
+    * An entry records who claimed it: participant, incarnation and session. A writer that is older than the newest
+      one seen can neither claim nor record a result.
 """
 
 from __future__ import annotations
@@ -31,15 +31,15 @@ _IN_STEP: Final = "(in step "
 _TOKEN_AT: Final = -2 * TOKEN_BYTES - 1
 INTENT_BYTES: Final = 16
 PLACES_MAX: Final = 64
-"""Of one entry: each is a rollback with an epoch before it."""
+"""The most positions that one entry remembers. Each further one takes an epoch followed by a rollback."""
 LEFT_OVER: Final = b"left over:"
-"""In `Entry.accepted`, it lets a turn pass over that step. With a digest behind it, that new step takes its result."""
+"""In `Entry.accepted`, lets a replay skip the step. If a digest follows, that new step takes over its result."""
 WITHDRAWN: Final = "withdrawn"
 """The reason of a question that has expired because its turn asks another one, or was cancelled."""
 UNKNOWN_ARGUMENTS: Final = b"?"
 """In place of a digest: nothing of what a step was called with can be compared."""
 EXACT_OBJECTS: Final = b"="
-"""A digest of objects begins so if objects with another such digest are certainly others."""
+"""The prefix of an exact digest of objects: if two such digests differ, the objects certainly differ."""
 
 
 class Kind(StrEnum):
@@ -50,20 +50,20 @@ class Kind(StrEnum):
     QUESTION = "question"
     """A question that somebody outside answers."""
     TRAIL = "trail"
-    """A page of a turn's trail (`participant.agents.replay.history`), in `Entry.result`. It is done when it is claimed."""
+    """A page of a turn's replay history (`participant.agents.replay.history`). It is written already finished."""
 
 
 class State(StrEnum):
-    """How far a step or a question has come."""
+    """The state of a step or question."""
 
     CLAIMED = "claimed"
-    """A step: it was about to be done; whether it was is not known here. A question: it is open."""
+    """The step was about to run, and its outcome is not recorded. For a question: it is open."""
     DONE = "done"
-    """It happened, and this is its result; or the question's answer."""
+    """The step has a result, or the question has an answer."""
     FAILED = "failed"
-    """It was tried, and has a definite end that is no result."""
+    """The step failed definitively."""
     RELEASED = "released"
-    """It certainly did not happen; it may be claimed anew."""
+    """The step certainly did not happen, and may be claimed again."""
     EXPIRED = "expired"
     """A question that nobody answered in time."""
 
@@ -72,16 +72,16 @@ _ENDS: Final = frozenset({State.DONE, State.FAILED, State.EXPIRED})
 
 
 class Place(msgspec.Struct, array_like=True, frozen=True):
-    """Where a turn comes to a step or question, and in whose life."""
+    """The position at which a turn reached a step or question, and the process that ran the turn."""
 
     token: str
     """See `effect_token`."""
     agent: str
     message_id: bytes
     after: int
-    """Newest epoch that had been started by then: what goes back to this one or an older one undoes the turn. -1: an older build did not say."""
+    """The newest epoch started by then. A rollback to it or an older one undoes the turn. -1 in older records."""
     participant: str
-    """Empty: the log of turns does not have the turn, so it was undone."""
+    """Empty if the turn was lost from the turn log, and so was undone."""
     incarnation: int
     session: int
 
@@ -103,52 +103,52 @@ def gap_claim_id(claim_id: bytes, gaps: tuple[str, ...]) -> bytes:
 
 
 class Entry(msgspec.Struct, array_like=True, gc=False):
-    """One effect. Append-only: old readers skip the rest."""
+    """The record of one step or question. Only append fields: older readers skip those that they do not know."""
 
     token: str
     kind: Kind
     agent: str
     message_id: bytes
-    """Of the message whose turn came to this position."""
+    """The id of the turn that reached this position."""
     name: str
     ordinal: int
     """From 0, among those of one name in one turn, in order of calling."""
     intent: bytes
     """Digest of the declared arguments."""
     shown: str
-    """The declared arguments, for people."""
+    """The declared arguments, formatted for display."""
     payload: bytes
     """A question: the encoded question."""
     participant: str
     incarnation: int
     session: int
     claim_id: bytes
-    """Of this very claim: one that is repeated because its answer was lost is the same claim."""
+    """Identifies this claim, so that a request which is retried after a lost response is recognized."""
     claimed_at: int
-    """Wall clock, nanoseconds: for people."""
+    """Wall-clock time in nanoseconds."""
     state: State = State.CLAIMED
     result: bytes = b""
-    """Encoded."""
+    """The encoded result or answer."""
     reason: str = ""
     """Why it failed, or what made it doubtful."""
     ended_at: int = 0
     """Wall clock, nanoseconds."""
     settled: bool = False
-    """An operator said so."""
+    """An operator supplied the outcome."""
     accepted: bytes = b""
     """Intent that differs from the recorded one and that an operator accepted."""
     closed_after: int = -1
-    """The turn has committed: the newest epoch started by then. Only it and older ones can bring the position back. -1: not yet."""
+    """The newest epoch started when the turn committed, or -1 until then. Newer epochs cannot replay the turn."""
     closed_in: int = 0
     """Incarnation in which the turn has committed."""
     key: bytes = b""
-    """That the author gave, encoded; empty: it is known by its place."""
+    """The encoded ``key=``. Empty if the step is identified by its position."""
     arguments: bytes = b""
     """Digest of all arguments, the function's own among them; empty: the intent has them all."""
     after: int = -1
     """See `Place.after`."""
     places: tuple[Place, ...] = ()
-    """That have had it, oldest first, each in its own history (`participant.effects.undone`); empty: its own alone."""
+    """The positions it was assigned to across rollbacks, oldest first (`participant.effects.undone`), if reassigned."""
     traits: bytes = b""
     """See `participant.agents.replay.history.Traits`; empty: they were not recorded."""
     origin: str = ""
@@ -163,7 +163,7 @@ class Entry(msgspec.Struct, array_like=True, gc=False):
 
     @property
     def had_by(self) -> tuple[Place, ...]:
-        """The places that have had it."""
+        """The positions that the entry has been assigned to, oldest first."""
         return self.places or (
             Place(
                 self.token, self.agent, self.message_id, self.after, self.participant, self.incarnation, self.session
@@ -171,15 +171,19 @@ class Entry(msgspec.Struct, array_like=True, gc=False):
         )
 
     def placed(self, place: Place) -> tuple[Place, ...]:
-        """Its places with this one as the last.
+        """The entry's positions with this one appended.
 
-        Nothing brings back those of the same incarnation, and those since which no epoch has been started.
+        Positions that no rollback can restore are dropped: those of the same incarnation, or with no epoch since.
         """
-        others = (each for each in self.had_by if each.after < place.after and each.incarnation != place.incarnation)
+        others = (
+            earlier
+            for earlier in self.had_by
+            if earlier.after < place.after and earlier.incarnation != place.incarnation
+        )
         return (*others, place)[-PLACES_MAX:]
 
     def places_if_taken(self, fence: FencingToken) -> tuple[Place, ...]:
-        """Its places once the claim has this holder. A step may outlive a rollback, and still belongs to the undone turn."""
+        """The positions after `fence` takes the claim. A step that outlives a rollback stays with its undone turn."""
         return self.places if fence == self.claimed_by or self.after < 0 else self.had_by
 
     @property
@@ -189,6 +193,7 @@ class Entry(msgspec.Struct, array_like=True, gc=False):
 
     @property
     def loose(self) -> bool:
+        """Whether its turn has not committed, or it was reassigned to another position."""
         return self.closed_after < 0 or bool(self.places)
 
     @property
@@ -198,35 +203,35 @@ class Entry(msgspec.Struct, array_like=True, gc=False):
 
     @property
     def ended(self) -> bool:
-        """It has a result of some kind."""
+        """Whether it has a final outcome: done, failed or expired."""
         return self.state in _ENDS
 
 
 def effect_token(
     cluster: ClusterIdentity, agent: str, message_id: bytes, kind: Kind, name: str, ordinal: int, key: bytes = b""
 ) -> str:
-    """The token of a place, or of a key: 32 hex digits.
+    """Derive the id of a step or question: 32 hex digits.
 
     Args:
-        cluster: A fork of the cluster does its own effects.
-        agent: Whose turn; its first name, if it has been renamed.
-        message_id: Of the message that the turn handles.
-        kind: Steps and questions are counted apart.
-        name: Of the step.
-        ordinal: From 0, among those of this kind and name in the turn.
-        key: That the author gave, encoded: it counts in place of message and ordinal.
+        cluster: The cluster's identity. A fork has its own, and so performs its own effects.
+        agent: The agent's id, or its original id if it was renamed.
+        message_id: The id of the message that the turn handles.
+        kind: Steps and questions are numbered separately.
+        name: The step's name.
+        ordinal: From 0, among the turn's calls of this kind and name.
+        key: The encoded ``key=``. If given, it replaces the message id and the ordinal.
     """
     if key:
         return _token(b"cleancut effect by key", cluster, agent, kind, plain_name(name), key)
     if step_around(name):
-        message_id = b""  # the token of the step around it says where it belongs, and another turn may take that over
+        message_id = b""  # the name has the enclosing step's id, and another turn may take that step over
     number = b"%d" % ordinal
     text = _before_ordinal(cluster, agent, message_id, kind, name) + len(number).to_bytes(4, "big") + number
     return blake3(text).hexdigest(length=TOKEN_BYTES)
 
 
 def in_step(name: str, token: str) -> str:
-    """The name of a step, a question or a page inside the step with this token; "": it is inside none."""
+    """Qualify a name with the id of its enclosing step. An empty `token` leaves the name unchanged."""
     return f"{name} {_IN_STEP}{token})".lstrip() if token else name
 
 
@@ -236,7 +241,7 @@ def step_around(name: str) -> str:
 
 
 def plain_name(name: str) -> str:
-    """A name without that token."""
+    """A name without the suffix that `in_step` adds."""
     return name[: _TOKEN_AT - len(_IN_STEP)].removesuffix(" ") if step_around(name) else name
 
 
@@ -246,7 +251,7 @@ def _before_ordinal(*parts: str | bytes) -> bytes:
 
 
 def next_token(token: str) -> str:
-    """The token of what is done at a place whose own token stands for something that another place has by now."""
+    """The substitute id for a position whose own id has been reassigned to another position."""
     return _token(b"cleancut effect again", token)
 
 
@@ -256,7 +261,7 @@ def reworded_token(token: str) -> str:
 
 
 def round_token(token: str, number: int) -> str:
-    """The token of a place whose step had failed and is done anew (`participant.agents.failures.failed_steps`)."""
+    """The id for a new round of a failed step (`participant.agents.failures.failed_steps`)."""
     return _token(b"cleancut effect round", token, str(number)) if number else token
 
 
@@ -265,7 +270,7 @@ def _token(*parts: str | bytes) -> str:
 
 
 def _text(*parts: str | bytes) -> bytes:
-    """Each part has its length before it, so no two lists of parts have one text."""
+    """Join parts with length prefixes, so that different lists never give the same bytes."""
     text = b""
     for part in parts:
         data = part if isinstance(part, bytes) else part.encode()
@@ -278,32 +283,32 @@ def intent_digest(encoded: bytes) -> bytes:
     return blake3(encoded).digest(length=INTENT_BYTES)
 
 
-def same_objects(one: bytes, other: bytes) -> bool | None:
+def same_objects(first: bytes, second: bytes) -> bool | None:
     """Compare the digests of two steps' objects (`participant.agents.steps.objects`). None: nobody can tell."""
-    if one == other != UNKNOWN_ARGUMENTS:
+    if first == second != UNKNOWN_ARGUMENTS:
         return True
     # The digest of their code may follow, which a deploy can change.
-    differ = one[: 1 + INTENT_BYTES] != other[: 1 + INTENT_BYTES]
-    return False if differ and one[:1] == other[:1] == EXACT_OBJECTS else None
+    differ = first[: 1 + INTENT_BYTES] != second[: 1 + INTENT_BYTES]
+    return False if differ and first[:1] == second[:1] == EXACT_OBJECTS else None
 
 
 def shown_arguments(values: object) -> str:
-    """Arguments for people: one line, bounded, whatever their own ``__repr__`` does."""
+    """Format arguments for display as one bounded line, whatever their ``__repr__`` does."""
     try:
-        whole = repr(values)
+        full = repr(values)
     except Exception:  # noqa: BLE001 - a user's __repr__ may raise anything, and the step must go on
         return "(cannot be shown)"
-    # To split megabytes into words would hold the event loop, and only the beginning is shown.
-    beginning = whole[: 100 * EFFECT_SHOWN_CHARS_MAX]
+    # Splitting megabytes into words would block the event loop, and only the beginning is shown.
+    beginning = full[: 100 * EFFECT_SHOWN_CHARS_MAX]
     text = " ".join(beginning.split())
-    length = len(text) + len(whole) - len(beginning)
+    length = len(text) + len(full) - len(beginning)
     if length > EFFECT_SHOWN_CHARS_MAX:
         text = f"{text[: EFFECT_SHOWN_CHARS_MAX - 40]}... ({length} characters)"
     return text
 
 
 def shown_call(name: str, arguments: str) -> str:
-    """A step as people write a call, from `shown_arguments`."""
+    """Format a step as ``name(arguments)``, given the result of `shown_arguments`."""
     if not arguments.startswith("("):
         return f"{plain_name(name)}({arguments})"
     return plain_name(name) + (f"{arguments[:-2]})" if arguments.endswith(",)") else arguments)

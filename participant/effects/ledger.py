@@ -1,21 +1,21 @@
-"""The rules of the effect ledger: who may claim, who may end, what is found. Pure: every change is a record to be kept.
+"""The state machine of the effect ledger. No I/O: each operation returns the changes that a backend must store.
 
 How a backend uses it::
 
-    change, answer = ledger.claim(entry, fence)    # decided and applied in memory
-    ... make `change` durable, if there is one; also whatever was appended before
+    changes, answer = ledger.claim(entry, fence)   # decided and applied in memory
+    ... make `changes` durable, and everything appended before them
     return answer                                  # only now
 
-    ledger.apply(change)                           # on the way back, in order
+    ledger.apply(change)                           # during recovery, in order
 
 Rules:
-    * A new token is claimed. What is claimed already is *known*, with its entry: the caller decides what that means.
-    * Only the holder of a claim, who knows its claim id, ends it; the first end counts, whoever comes later is told what it
-      was. Questions are the exception: whoever has a valid fencing token may answer them.
-    * A fencing token older than the newest one seen changes nothing: of an older incarnation, or an older session of its
-      participant (I22).
-    * An entry lives until no kept epoch could bring its position back: its turn has committed after the cut of epoch n, and
-      every kept epoch is newer than n. A rollback to epoch b makes entries with n >= b open again.
+    * A step is claimed under its id (*token*) before it runs. If the id is already claimed, the answer is `Known` with
+      the existing entry, and the caller decides what that means.
+    * Only the holder of a claim, who knows its claim id, can record its outcome. The first outcome wins, and later
+      writers are given it. Questions are the exception: anyone with a valid fencing token may answer them.
+    * A stale fencing token changes nothing: one of an older incarnation, or of an older session of its participant.
+    * An entry lives until no retained epoch could replay its turn: the turn committed after the cut of epoch n, and
+      every retained epoch is newer than n. A rollback to epoch b reopens the entries with n >= b.
 """
 
 # No postponed annotations here: msgspec would compile each of them at every start.
@@ -35,7 +35,7 @@ _WHERE = "the effect ledger"
 
 
 class Lasts(IntEnum):
-    """Who may ask for an entry after its turn has committed."""
+    """An entry's retention class, by who may ask for it after its turn has committed."""
 
     PLAIN = 0
     """Only a turn that a rollback brings back."""
@@ -45,17 +45,17 @@ class Lasts(IntEnum):
     """The retry of a dead letter."""
 
 
-# --- changes, as they lie in a log ------------------------------------------------------------------------------------
+# --- log records ------------------------------------------------------------------------------------------------------
 
 
 class Put(msgspec.Struct, array_like=True, frozen=True, tag=1):
-    """This is an entry: it was claimed, or a log begins anew with it."""
+    """Stores an entry, when it is claimed or when a log is compacted."""
 
     entry: Entry
 
 
 class Taken(msgspec.Struct, array_like=True, frozen=True, tag=2):
-    """Another life goes on with a claim that has no end."""
+    """A new holder takes over an unfinished claim."""
 
     token: str
     participant: str
@@ -66,7 +66,7 @@ class Taken(msgspec.Struct, array_like=True, frozen=True, tag=2):
 
 
 class Ended(msgspec.Struct, array_like=True, frozen=True, tag=3):
-    """A claim's end."""
+    """Records a claim's outcome."""
 
     token: str
     state: State
@@ -77,16 +77,16 @@ class Ended(msgspec.Struct, array_like=True, frozen=True, tag=3):
 
 
 class Accepted(msgspec.Struct, array_like=True, frozen=True, tag=4):
-    """An operator accepts another intent for a recorded result; or an entry has other places."""
+    """An operator accepts another intent for a recorded result, or an entry is reassigned to other positions."""
 
     token: str
     intent: bytes
     places: tuple[Place, ...] | None = None
-    """None: they stay. An older build reads the rest, which changes nothing then: it can go on with this log."""
+    """None leaves them unchanged. Older releases ignore this field, so they can still read the log."""
 
 
 class Closed(msgspec.Struct, array_like=True, frozen=True, tag=5):
-    """The turn of these has committed, in this incarnation, when this was the newest epoch."""
+    """The turn of these entries committed in this incarnation, while `after` was the newest epoch."""
 
     after: int
     tokens: tuple[str, ...]
@@ -110,25 +110,27 @@ class Pruned(msgspec.Struct, array_like=True, frozen=True, tag=7):
 
     @property
     def up_to(self) -> Lasts:
-        """Entries that last longer stay."""
-        return (Lasts.KEYED if self.keys else Lasts.PLAIN) if self.expired else Lasts.SPARED
+        """The highest retention class that this change deletes."""
+        if not self.expired:
+            return Lasts.SPARED
+        return Lasts.KEYED if self.keys else Lasts.PLAIN
 
 
 class Archived(msgspec.Struct, array_like=True, frozen=True, tag=10):
-    """The archive has been added to so many times, and has these entries from now on."""
+    """These entries were moved from memory to the archive. `generation` counts the writes to the archive."""
 
     generation: int
     tokens: tuple[str, ...] = ()
 
 
 class Spared(msgspec.Struct, array_like=True, frozen=True, tag=9):
-    """These never expire."""
+    """Exempts these entries from expiry."""
 
     tokens: tuple[str, ...]
 
 
 class Fenced(msgspec.Struct, array_like=True, frozen=True, tag=8):
-    """The newest that was seen of somebody."""
+    """The newest fencing token seen from a participant."""
 
     participant: str
     incarnation: int
@@ -142,13 +144,13 @@ Change: TypeAlias = Put | Taken | Ended | Accepted | Closed | Reopened | Pruned 
 
 
 class Claimed(msgspec.Struct, frozen=True):
-    """It is the caller's now: do it."""
+    """The operation succeeded. After a claim, the caller holds it and may run the step."""
 
     entry: Entry
 
 
 class Known(msgspec.Struct, frozen=True):
-    """Somebody has been here: with a result, or without one."""
+    """The entry already exists, with or without an outcome."""
 
     entry: Entry
     doubt: str = ""
@@ -164,18 +166,18 @@ class EffectLedger:
         self.entries: dict[str, Entry] = {}
         self.fence = FenceState()
         self.archived = 0
-        """See `Archived.generation`. The backend puts an archived entry back before it asks about its token."""
+        """See `Archived.generation`. The backend reloads an archived entry before it operates on it."""
         self._spared: set[str] = set()
         self._writer: FencingToken | None = None
-        """The token that was admitted last. It comes with each claim and each end, and needs no second check."""
+        """The fencing token that was admitted last. It accompanies each write, and needs no second check."""
 
     # --- deciding -----------------------------------------------------------------------------------------------------
 
     def admit(self, fence: FencingToken) -> Fenced | None:
-        """Check who writes, and remember it.
+        """Check the writer's fencing token. Returns the change to store if the token is new.
 
         Raises:
-            FencedError: It is older than what was seen.
+            FencedError: The fencing token is stale.
         """
         known = (self.fence.incarnation, self.fence.sessions.get(fence.participant, 0))
         self._writer = None
@@ -189,15 +191,15 @@ class EffectLedger:
         """Claim a position, or learn what is known of it.
 
         Raises:
-            FencedError: The caller is older than what was seen.
+            FencedError: The fencing token is stale.
             LimitExceeded: There are too many entries.
         """
         changes = self._admitted(fence)
         known = self.entries.get(entry.token)
         if known is None and len(self.entries) >= EFFECTS_MAX:
             raise LimitExceeded(
-                f"{len(self.entries)} effects are kept in memory; at most {EFFECTS_MAX}. Settle those in doubt, and see in the "
-                "participant's log why the others are not archived"
+                f"{len(self.entries)} effects are kept in memory; at most {EFFECTS_MAX} are allowed. Settle those in "
+                "doubt, and see in the participant's log why the others are not archived"
             )
         if known is not None and known.state is not State.RELEASED:
             mine = known.state is State.CLAIMED and known.claim_id == entry.claim_id
@@ -209,23 +211,23 @@ class EffectLedger:
     def take(
         self, token: str, fence: FencingToken, claim_id: bytes, *, before: bytes, at: int
     ) -> tuple[list[Change], Claimed | Known]:
-        """Go on with a claim that has no end; its former holder can end it no more.
+        """Take over an unfinished claim. Its former holder can no longer record an outcome.
 
         Args:
-            token: Which.
-            fence: Who writes.
-            claim_id: What the claim is held by from now on.
-            before: What it was held by when the caller decided to take it: of two that want it, one gets it.
+            token: The entry's id.
+            fence: The writer's fencing token.
+            claim_id: The new claim id.
+            before: The expected current claim id. This is a compare-and-swap: of two contenders, only one wins.
             at: Wall clock, nanoseconds.
 
         Raises:
-            FencedError: The caller is older than what was seen.
+            FencedError: The fencing token is stale.
             Refused: No such entry.
         """
         changes = self._admitted(fence)
         entry = self._entry(token)
         if entry.state is State.CLAIMED and entry.claim_id == claim_id:
-            return changes, Claimed(entry)  # asked again: the answer was lost
+            return changes, Claimed(entry)  # a retry after a lost response
         if entry.state is not State.CLAIMED or entry.claim_id != before:
             return changes, Known(entry)
         taken = Taken(token, fence.participant, fence.incarnation, fence.session, claim_id, at)
@@ -243,25 +245,25 @@ class EffectLedger:
         reason: str = "",
         at: int,
     ) -> tuple[list[Change], Claimed | Known]:
-        """Give a claim its end.
+        """Record a claim's outcome.
 
         Args:
-            token: Which.
-            fence: Who writes.
-            claim_id: What the claim was made with; not looked at for questions.
-            state: Any but `CLAIMED`.
-            result: Encoded.
+            token: The entry's id.
+            fence: The writer's fencing token.
+            claim_id: The id under which the claim is held. It is ignored for questions.
+            state: Any state except `CLAIMED`.
+            result: The encoded result.
             reason: Why it failed.
             at: Wall clock, nanoseconds.
 
         Returns:
-            `Claimed` with the entry: this is its end. `Known`: it had one before, or is somebody else's now.
+            `Claimed` if this outcome was recorded. `Known` if the entry already had one, or has another holder.
 
         Raises:
-            FencedError: The caller is older than what was seen.
+            FencedError: The fencing token is stale.
             Refused: No such entry.
         """
-        assert state is not State.CLAIMED, "an end is something else"
+        assert state is not State.CLAIMED, "CLAIMED is not an outcome"
         changes = self._admitted(fence)
         entry = self._entry(token)
         if entry.state is not State.CLAIMED or (entry.kind is Kind.STEP and entry.claim_id != claim_id):
@@ -273,13 +275,13 @@ class EffectLedger:
     def settle(
         self, token: str, fence: FencingToken, state: State, *, result: bytes = b"", reason: str = "", at: int
     ) -> tuple[list[Change], Claimed | Known]:
-        """An operator says how a claim without end has ended: `DONE` with a result, or `RELEASED`: it did not happen.
+        """Record an operator's decision on an unfinished claim: `DONE` with a result, or `RELEASED` (did not happen).
 
         Raises:
-            FencedError: The caller is older than what was seen.
+            FencedError: The fencing token is stale.
             Refused: No such entry.
         """
-        assert state in {State.DONE, State.RELEASED}, "an operator knows"
+        assert state in {State.DONE, State.RELEASED}, "a step is settled as done or released"
         changes = self._admitted(fence)
         entry = self._entry(token)
         if entry.state is not State.CLAIMED:
@@ -292,22 +294,22 @@ class EffectLedger:
         """An operator accepts the recorded result for another intent.
 
         Raises:
-            FencedError: The caller is older than what was seen.
+            FencedError: The fencing token is stale.
             Refused: No such entry, or it has no result.
         """
         changes = self._admitted(fence)
         entry = self._entry(token)
         if not entry.ended:
-            raise Refused("no-result", f"effect {token} has no result that could be taken")
+            raise Refused("no-result", f"effect {token} has no result to accept")
         accepted = Accepted(token, intent)
         self.apply(accepted)
         return [*changes, accepted], Known(self.entries[token])
 
     def place(self, token: str, places: tuple[Place, ...], fence: FencingToken) -> tuple[list[Change], Known]:
-        """What was done in a turn that was undone has these places from here on: see `Entry.placed`.
+        """Reassign the entry of a rolled-back turn to these positions. See `Entry.placed`.
 
         Raises:
-            FencedError: The caller is older than what was seen.
+            FencedError: The fencing token is stale.
             Refused: No such entry.
         """
         changes = self._admitted(fence)
@@ -316,23 +318,23 @@ class EffectLedger:
         return [*changes, placed], Known(self.entries[token])
 
     def loose(self) -> Iterator[Entry]:
-        """Entries that a turn may come to at another place than their own.
+        """The entries that a turn may reach at a position other than their own.
 
-        Their turn has not committed since the last rollback, as far as is known here; or another place has had them.
+        Either their turn is not known to have committed since the last rollback, or they were reassigned before.
         """
         return (entry for entry in self.entries.values() if entry.loose)
 
     def close(self, tokens: Iterable[str], after: int, fence: FencingToken) -> list[Change]:
-        """The turn of these has committed, after the cut of epoch `after` and before any later one."""
+        """Record that these entries' turn committed after the cut of epoch `after`, and before any later one."""
         changes = self._admitted(fence)
         closed = Closed(after, tuple(tokens), fence.incarnation)
         self.apply(closed)
         return [*changes, closed]
 
     def reopen(self, base: int, fence: FencingToken) -> list[Change]:
-        """The cluster was rolled back to this epoch; 0: to the start.
+        """Record a rollback to epoch `base`, or to the start if it is 0.
 
-        What has been closed since, in the caller's incarnation, stays closed: participants say this one after the other.
+        Entries closed in the caller's incarnation stay closed, because participants report a rollback one by one.
         """
         changes = self._admitted(fence)
         reopened = Reopened(base, fence.incarnation)
@@ -340,16 +342,18 @@ class EffectLedger:
         return [*changes, reopened]
 
     def prune(self, oldest: int, fence: FencingToken) -> list[Change]:
-        """No epoch older than this one is kept: forget what none could bring back."""
+        """Delete the entries that no retained epoch can replay. `oldest` is the oldest retained epoch."""
         return self.forget(Pruned(oldest), fence)
 
     def expire(self, oldest: int, fence: FencingToken, *, keys: bool = False) -> list[Change]:
-        """As `prune`, but entries stay that a later turn may ask for: spared ones, and without `keys` those with a key."""
+        """Like `prune`, but keep what a later turn may ask for: spared entries and, unless `keys`, keyed ones."""
         return self.forget(Pruned(oldest, expired=True, keys=keys), fence)
 
     def lasts(self, entry: Entry) -> Lasts:
-        """How long it stays."""
-        return Lasts.SPARED if entry.token in self._spared else Lasts.KEYED if entry.key else Lasts.PLAIN
+        """The entry's retention class."""
+        if entry.token in self._spared:
+            return Lasts.SPARED
+        return Lasts.KEYED if entry.key else Lasts.PLAIN
 
     def going(self, pruned: Pruned) -> list[str]:
         """Tokens that this change deletes."""
@@ -357,23 +361,23 @@ class EffectLedger:
         return [entry.token for entry in old if self.lasts(entry) <= pruned.up_to]
 
     def spare(self, tokens: Iterable[str], fence: FencingToken) -> list[Change]:
-        """The turn of these has ended as a dead letter, which may be retried at any time."""
+        """Exempt entries from expiry, because their turn became a dead letter, which may be retried at any time."""
         changes = self._admitted(fence)
         spared = Spared(tuple(tokens))
         self.apply(spared)
         return [*changes, spared]
 
     def forget(self, pruned: Pruned, fence: FencingToken) -> list[Change]:
-        """`prune` or `expire`."""
+        """Delete entries, for `prune` and `expire`. The change is logged only if it deleted something."""
         changes = self._admitted(fence)
         before = len(self.entries)
         self.apply(pruned)
         return changes if len(self.entries) == before else [*changes, pruned]
 
-    # --- keeping ------------------------------------------------------------------------------------------------------
+    # --- applying changes ---------------------------------------------------------------------------------------------
 
     def apply(self, change: Change) -> None:
-        """Take a change over: one that was just decided, or read back."""
+        """Apply a change that was just decided, or was read from the log."""
         match change:
             case Put(entry=entry):
                 self.entries[entry.token] = entry
@@ -429,7 +433,7 @@ class EffectLedger:
                 assert_never(change)
 
     def dump(self) -> Iterator[Change]:
-        """Changes that make this ledger out of an empty one."""
+        """The changes that rebuild this ledger from an empty one."""
         for participant in sorted(self.fence.sessions):
             yield Fenced(participant, self.fence.incarnation, self.fence.sessions[participant])
         for entry in self.entries.values():
@@ -445,7 +449,7 @@ class EffectLedger:
             self._spared.discard(token)
 
     def _replace(self, token: str, **changes: object) -> None:
-        # Not changed in place: whoever was given an entry has it as it was.
+        # Copy instead of mutating: callers may still hold the old entry.
         self.entries[token] = msgspec.structs.replace(self.entries[token], **changes)
 
     def _admitted(self, fence: FencingToken) -> list[Change]:
@@ -461,4 +465,4 @@ class EffectLedger:
 
 encode_change = msgspec.msgpack.Encoder().encode
 decode_changes = msgspec.msgpack.Decoder(list[Change]).decode
-"""A log's batch."""
+"""Decodes one batch of the log."""

@@ -1,4 +1,4 @@
-"""Finds the open questions to which no turn may come again, because a restore has left their input out. Pure."""
+"""Finds the open questions that no turn will ask again, because a restore skipped their input. No I/O."""
 
 from __future__ import annotations
 
@@ -15,10 +15,11 @@ if TYPE_CHECKING:
 
 
 def orphaned_questions(entries: Iterable[Entry], history: Descent) -> Iterator[str]:
-    """Their tokens.
+    """Yield the ids of the orphaned questions.
 
-    Where all later input is left out, only its taker knows which that is. So each undone question from before the restore
-    counts. It may even be older than the epoch, if that was cut before the input had entered again.
+    If a restore skips all later input, only the participant that accepted an input knows whether it is affected. So
+    every rolled-back question from before that restore counts. It may even be older than the restored epoch, if that
+    was cut before the input was redelivered.
     """
     rules = history.ancestry.left_out
     named = {name for rule in rules for name in rule.named}

@@ -1,4 +1,4 @@
-"""A turn that waits until somebody outside has decided something."""
+"""`Parked`: a turn that waits for an operator's decision about a step."""
 
 from __future__ import annotations
 
@@ -12,26 +12,26 @@ if TYPE_CHECKING:
 
 
 class Parked(Plain, frozen=True, kw_only=True):
-    """The turn waits until somebody outside has decided something; then it runs again. No policy: nothing has failed."""
+    """The turn runs again after the decision. The failure policy does not apply, because nothing has failed."""
 
     agent: str
     message: Envelope
     step: str
     token: str
-    """Of the step that it waits for, in the effect ledger."""
+    """The step's id in the effect ledger."""
     intent: bytes
-    """Of the step as it was called this time."""
+    """The digest of the step's arguments in this run."""
     result: Schema
-    """What a result of the step must be."""
+    """The type that a result supplied by the operator must have."""
     cause: Literal["in-doubt", "diverged"]
     reason: str
     at: int
-    """Instant."""
+    """When the turn was parked: driver time, in nanoseconds."""
     asked: int = 0
-    """How often in a row a resolver has raised that could decide; 0: none did."""
+    """How many times in a row the step's resolver has raised."""
     again_at: int = 0
-    """Instant at which the turn runs again by itself, to ask it once more; 0: only somebody's decision ends the wait."""
+    """When the turn runs again to retry the resolver. 0 if only a decision ends the wait."""
     why: str = ""
-    """What has happened. `reason` adds the agent and the commands to it."""
+    """The cause. `reason` adds the agent's id and the commands that resolve it."""
     call: str = ""
     """What the turn calls if somebody says that the step did not happen; empty: that step."""

@@ -1,20 +1,20 @@
-"""Which effect ledgers hold what an agent has done: their names, and which of them the one at hand stands for. Pure.
+"""Names effect ledgers, and decides whether the available one *covers* another: has all its records. No I/O.
 
-A local snapshot says which effect ledger was at hand, and of each agent which others may hold what it has done (`AgentHost.unheard`).
-Whoever restores the agent has *one* at hand. What that one does not cover is unheard of: a step at a place that the ledger at
-hand knows nothing of may have been done, and is resolved or in doubt.
+A local snapshot names the participant's effect ledger and, for each agent, any others that may have its steps
+(`AgentHost.unheard`). The participant that restores the agent has just one ledger. Those that it does not cover are
+unreachable: a step without an entry may then have run anyway, so it goes to its resolver or is in doubt.
 
-An agent keeps what it is unheard of for good, through epochs and restarts. Work that is done again has the places that it had, and so
-has all that follows from it, however late: when the last of it is over, nobody can tell. Only somebody's word ends it
-(`ParticipantConfig.settled_ledgers`).
+An agent keeps its list of unreachable ledgers through epochs and restarts. Replayed work, and all that it causes,
+reuses its earlier step ids, and there is no way to tell when the last of it is over. Only an operator can clear the
+list (`ParticipantConfig.settled_ledgers`).
 
 Names:
-    * ``<participant>/<hex>``: a log in a participant's folder; begun anew with each folder.
-    * ``shared``: one that all participants have, and that goes on for ever.
-    * ``postgresql:<hex>``: the one of all participants whose logs are in a database; begun anew with each database.
-    * ``none``: there was none, so no step was made.
-    * ``<participant>@<session>``: no local snapshot says which it was: an older build wrote it, or none was written (session 0). Without a
-      participant: another one.
+    * ``<participant>/<hex>``: a log in a participant's folder. Each new folder gets a new name.
+    * ``shared``: a permanent ledger that all participants use.
+    * ``postgresql:<hex>``: the ledger of all participants whose logs are in one database, unique to that database.
+    * ``none``: there was no ledger, so no step ran.
+    * ``<participant>@<session>``: the name is unknown, because an older release wrote the local snapshot, or none was
+      written (session 0). An empty participant means some other participant.
 """
 
 from __future__ import annotations
@@ -30,31 +30,31 @@ SHARED: Final = "shared"
 IN_DATABASE: Final = "postgresql:"
 NONE: Final = "none"
 MANY: Final = "many/others"
-"""In place of more than are carried."""
+"""Replaces a list of names that has grown too long."""
 
 
 def unnamed(participant: str, session: int) -> str:
-    """What a participant had at hand in a session, and after it."""
+    """The placeholder name for the ledger that a participant used from this session on."""
     return f"{participant}@{session}"
 
 
 def is_unnamed(name: str) -> bool:
-    """Nobody has written down which it was."""
+    """Whether this is a placeholder for a ledger whose name was not recorded."""
     return "@" in name
 
 
 def is_shared(name: str) -> bool:
-    """Whether all participants can ask this one."""
+    """Whether all participants can reach this ledger."""
     return name == SHARED or name.startswith(IN_DATABASE)
 
 
 def covered_by_shared(name: str) -> bool:
-    """Whether a ledger that all have holds what this one does."""
+    """Whether the shared ledger covers the named one."""
     return name in (SHARED, NONE) or is_unnamed(name)
 
 
 def covered_by_none(name: str) -> bool:
-    """Whether there is nothing to remember of this one where no step is made."""
+    """Whether a participant without a ledger may forget this name."""
     return name == NONE or is_unnamed(name)
 
 
@@ -66,10 +66,10 @@ class Reach(NamedTuple):
     adopted: bool
     """The folder was in use before the ledger had a name: whatever this participant has done is in it."""
     late: bool
-    """An earlier life of this participant had begun in another folder."""
+    """An earlier process of this participant used another folder."""
 
     def covers(self, name: str) -> bool:
-        """Whether what may be in that one is in this one, if it is anywhere."""
+        """Whether this ledger has every record that the named one may have."""
         if name in (self.name, NONE):
             return True
         participant, at, session = name.rpartition("@")
@@ -79,16 +79,16 @@ class Reach(NamedTuple):
 
 
 def added(known: dict[str, None], names: Iterable[str]) -> dict[str, None]:
-    """Names in order of their coming, and not too many."""
+    """Append names to an ordered set. If it grows too large, it collapses to `MANY`."""
     new = [name for name in names if name not in known]
     if not new:
         return known
-    found = {**known, **dict.fromkeys(new)}
-    return found if len(found) <= LEDGERS_CARRIED_MAX else {MANY: None}
+    merged = {**known, **dict.fromkeys(new)}
+    return merged if len(merged) <= LEDGERS_CARRIED_MAX else {MANY: None}
 
 
 def shown(names: Iterable[str]) -> str:
-    """For people: where an agent was, and the names."""
+    """Describe unreachable ledgers and their participants, for an error message."""
     ordered = sorted(names)
     hosts = dict.fromkeys(name.partition("/")[0].partition("@")[0] or "another participant" for name in ordered)
     return f"{', '.join(hosts)}, whose effect ledger is not known here ({', '.join(ordered)})"

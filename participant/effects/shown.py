@@ -1,4 +1,4 @@
-"""Entries of the effect ledger as JSON documents for people. Decodes no user's class."""
+"""Formats effect ledger entries as JSON for the API and the CLI, without loading the application's classes."""
 
 from __future__ import annotations
 
@@ -24,16 +24,16 @@ NS_PER_MS: Final = 1_000_000
 
 
 def cursor(entry: Entry) -> Cursor:
-    """Where it stands among all."""
+    """The entry's pagination cursor."""
     return Cursor(max(0, entry.claimed_at), entry.token)
 
 
 def standing(entry: Entry, participant: str, running: Container[str], parked: Mapping[str, Parked]) -> str:
-    """How an entry stands, as far as one participant can tell; "": it has its end, and nobody here is in two minds.
+    """An entry's status, as far as one participant can tell. Empty if it is finished and needs no decision.
 
     Args:
-        entry: Of the participant's effect ledger.
-        participant: Who tells.
+        entry: An entry of the participant's effect ledger.
+        participant: This participant's id.
         running: Tokens of steps that are being done here.
         parked: Turns here that wait for a decision, by token.
     """
@@ -46,23 +46,23 @@ def standing(entry: Entry, participant: str, running: Container[str], parked: Ma
         return ""
     if entry.kind is Kind.QUESTION:
         return OPEN
-    # A claim of this participant's, by whichever of its lives, and nobody is at it.
+    # The step is not running here. So a claim by any process of this participant was interrupted.
     return IN_DOUBT if entry.participant == participant else CLAIMED
 
 
 def shown_effect(entry: Entry, stands: str, turn: Parked | None = None, schema: object = None) -> dict[str, Any]:
-    """One step, or a question as an effect.
+    """The JSON document of a step, or of a question in a list of steps.
 
     Args:
-        entry: Of the ledger.
-        stands: What `standing` said.
+        entry: The ledger's entry.
+        stands: The result of `standing`.
         turn: The turn that waits for a decision about it.
-        schema: Of the result that this turn wants.
+        schema: The JSON Schema of the result that this turn expects.
     """
     why = without_course(entry.reason) if turn is None else turn.why or turn.reason
     found: dict[str, Any] = {
-        "cursor": str(cursor(entry)),  # its place in the list
-        "token": entry.token,  # by which it is settled
+        "cursor": str(cursor(entry)),  # its position in the list
+        "token": entry.token,  # the step id, used to settle it
         "kind": entry.kind.value,  # step or question
         "agent": entry.agent,  # whose step it is
         "task": (entry.origin if turn is None else turn.message.origin) or None,  # its token; null: none is known
@@ -73,16 +73,16 @@ def shown_effect(entry: Entry, stands: str, turn: Parked | None = None, schema: 
         # under-way, retrying, in-doubt, diverged, or claimed by another participant; "": it needs no decision
         "standing": stands,
         "arguments": entry.shown,  # as text
-        # for people: what is called if somebody says that it did not happen
+        # for display: the call that runs if it is settled as not having happened
         "call": (turn and turn.call) or shown_call(entry.name, entry.shown),
         "claimed_by": entry.participant,  # participant
         "incarnation": entry.incarnation,  # of the claim
         "session": entry.session,  # of the claim
         "claimed_at_ms": entry.claimed_at // NS_PER_MS,  # by the wall clock
-        "ended_at_ms": entry.ended_at // NS_PER_MS if entry.ended_at else None,  # null if it has no end
-        "settled": entry.settled,  # whether an operator said so
+        "ended_at_ms": entry.ended_at // NS_PER_MS if entry.ended_at else None,  # null if it is unfinished
+        "settled": entry.settled,  # whether an operator supplied the outcome
         "waits": turn is not None,  # whether a turn waits for a decision
-        # it was done, and its turn wants another step in its place: did_not_happen has that one done
+        # it is done, but the replay calls another step instead; did_not_happen runs that one
         "left_over": turn is not None and turn.cause == "diverged" and turn.intent.startswith(LEFT_OVER),
         "gaps": entry.blocking_gaps,  # names of the gaps that alone keep it in doubt; empty for any other step
         "why": why,  # reason of the doubt, or of the failure
@@ -97,13 +97,25 @@ def shown_effect(entry: Entry, stands: str, turn: Parked | None = None, schema: 
 def shown_asleep(
     agent: str, turn: SleepingTurn, question: SleepingQuestion, participant: str, now: int
 ) -> dict[str, Any]:
-    """`shown_question` for a turn that is put away. The ledger may have no entry of it."""
+    """`shown_question` for a suspended turn. The ledger may have no entry for the question."""
     message = turn.messages[0]
     entry = Entry(
-        token=question.token, kind=Kind.QUESTION, agent=agent, message_id=message.turn_id, name="", ordinal=0, intent=b"",
-        shown="", payload=question.question, participant=participant, incarnation=0, session=0, claim_id=b"",
-        claimed_at=question.asked_at, origin=message.origin,
-    )  # fmt: skip
+        token=question.token,
+        kind=Kind.QUESTION,
+        agent=agent,
+        message_id=message.turn_id,
+        name="",
+        ordinal=0,
+        intent=b"",
+        shown="",
+        payload=question.question,
+        participant=participant,
+        incarnation=0,
+        session=0,
+        claim_id=b"",
+        claimed_at=question.asked_at,
+        origin=message.origin,
+    )
     left = None if question.deadline is None else max(0, question.deadline - now) / 1e9
     schema = msgspec.json.decode(question.schema)
     return shown_question(entry, waits=True, expires_in=left, input_token=message.token, schema=schema)
@@ -118,20 +130,20 @@ def shown_question(
     schema: object = None,
     resumes: bool = False,
 ) -> dict[str, Any]:
-    """One question.
+    """The JSON document of a question.
 
     Args:
-        entry: Of the ledger.
-        waits: A turn here waits for its answer now.
-        expires_in: Seconds; None: it does not, or that is not known here.
-        input_token: Of the turn that waits.
-        schema: Of the answer that this turn wants.
+        entry: The ledger's entry.
+        waits: Whether a turn here is waiting for the answer.
+        expires_in: Seconds until it expires. None if it never does, or that is unknown here.
+        input_token: The idempotency key of the waiting turn's input.
+        schema: The JSON Schema of the answer that this turn expects.
         resumes: Its turn was interrupted, and has not reached the question again.
     """
     found: dict[str, Any] = {
-        "cursor": str(cursor(entry)),  # its place in the list
-        "token": entry.token,  # by which it is answered
-        "agent": entry.agent,  # that asks
+        "cursor": str(cursor(entry)),  # its position in the list
+        "token": entry.token,  # the question id, used to answer it
+        "agent": entry.agent,  # the agent that asks
         "task": entry.origin or None,  # its token; null: none is known
         "input_token": input_token or None,  # of the input that it belongs to, while a turn waits
         "question": _shown(entry.payload),  # what it asks

@@ -1,25 +1,26 @@
-"""What an agent did in turns that were undone, and who gets it of those that are done again. Pure.
+"""Assigns the recorded steps of rolled-back turns to the turns that run after the rollback. No I/O.
 
-A rollback undoes turns; what they did outside stays done. A turn that is done again comes to the same places, and finds there what it did. But
-messages may come in another order, and then another turn acts: of the parts that a join waits for, another one is the last. Its place
-is new, and what is to be done there may have been done.
+A rollback undoes turns, but not their external effects. A replayed turn reaches the same positions (``place`` in the
+code), derives the same step ids (*tokens*), and finds its records. But messages may arrive in another order, and then
+another turn acts: in a join, a different part may now be the last. That turn's position is new, yet its step may
+already have run. The *intent* is the digest of the arguments that must not change.
 
-Theory of operation:
-    * An entry is *undone* if its turn was, and no turn since has come to it. Each is given once. Whoever gets it goes on with it under the
-      token by which the world outside knows it, be it with its result, failed, or without an end.
-    * First comes what was done at the same place with the same intent.
-    * Else, if the turn is done again, comes what was done under the same name with the same arguments:
-        - what nobody will ask for at its own place, because that turn is over by now: the oldest;
-        - then what somebody may still ask for: the newest. Should its own place ask after all, it gets another one that is undone, or
-          does it anew, under a token of its own. So as many are done as are asked for: two equal charges for two equal orders are two.
-    * A message that came from outside after the rollback is no work that is done again, nor is what follows from it: an order that is equal
-      to an undone one is another order.
-    * Another turn's entry is the same step only if all parts are known to be equal, the object of a method, too.
-    * It is *unclear*, and for a person to decide:
-        - where a part cannot be compared, unless the step may be done again under any token;
-        - where turns that are over have left several with different results, or one with the same intent and other arguments.
-    * What has a key goes to that key alone. But a turn may have been waiting while new code came, which gives a key where the old one gave
-      none, or the other way round: it goes on with what it did under the same name with the same intent.
+Rules:
+    * An entry is *undone* if its turn was rolled back, and no turn has reached it since. Each is assigned once. The
+      call that gets it continues under the id that the external service knows, whether it is done, failed or
+      unfinished.
+    * The first choice is the entry at the same position with the same intent.
+    * Otherwise, a turn that repeats rolled-back work gets an entry with the same name and arguments:
+        - first the oldest *orphan*: an entry whose own turn has ended without asking for it;
+        - then the newest of the others. If its own position asks after all, that gets another undone entry, or runs
+          the step under a new id. So the number of effects equals the number of calls: two equal orders, two charges.
+    * Input that arrived after the rollback, and all that it causes, is new work, even if it equals undone work.
+    * Another turn's entry is the same step only if all parts are known to be equal, including a method's object.
+    * A match is *unclear*, and an operator must decide, if:
+        - a part cannot be compared, unless the step may be repeated under any id;
+        - there are several orphans with different results, or one with the same intent and other arguments.
+    * An entry with a key goes only to that key. But a deploy may add or remove a key while a turn waits. That turn
+      then continues with its own entry of the same name and intent.
 """
 
 from __future__ import annotations
@@ -41,25 +42,25 @@ _TOLD_MAX: Final = 3
 
 
 class Descent(NamedTuple):
-    """What the present comes from, as one participant knows it."""
+    """The rollbacks and log recovery that led to the present state. It decides which turns were undone."""
 
     ancestry: Ancestry
     participant: str = ""
-    """That went on from its log of turns; empty: nobody did."""
+    """The participant that recovered from its turn log, if any."""
     session: int = 0
-    """That it began with."""
+    """The session that started with that recovery."""
     base: int = 0
     """Epoch from which the log was replayed."""
     logged: Container[tuple[int, bytes]] = ()
-    """Session and message of the turns behind it that made steps, and are in the log. Session 0 is the one
-    that wrote the base: the record that names it lies before the base, and is not replayed."""
+    """The session and id of each logged turn after `base` that took steps. Session 0 stands for the session that
+    wrote `base`: the record that names it precedes `base`, and is not replayed."""
     line: int = 0
-    """The session that began the log. Earlier ones have left in order, and lost nothing."""
+    """The session that started the log. Earlier ones shut down gracefully, and lost nothing."""
 
     def place(self, entry: Entry) -> Place | None:
-        """That has an entry in the present; None: it is undone. Once the ledger has heard of the rollback."""
+        """The position that now owns an entry, or None if it is undone. The ledger must know of the rollback."""
         if entry.after < 0 and not entry.places:
-            # An older build did not say when it was claimed. What a rollback has opened again was undone.
+            # Older releases did not record the claim's epoch. An entry that a rollback has reopened was undone.
             return None if entry.closed_after < 0 < entry.closed_in else entry.had_by[0]
         return next((place for place in reversed(entry.had_by) if self._has(place)), None)
 
@@ -76,7 +77,7 @@ class Descent(NamedTuple):
         )
 
     def _lost(self, place: Place) -> bool:
-        """Whether an earlier session came to it here, and the log of turns has none of that."""
+        """Whether an earlier session of this participant reached the position in a turn that was never logged."""
         return (
             (place.participant, place.incarnation) == (self.participant, self.ancestry.incarnation)
             and self.line <= place.session < self.session
@@ -86,21 +87,24 @@ class Descent(NamedTuple):
         )
 
     def lost(self, entry: Entry) -> tuple[Place, ...]:
-        """The places of an entry whose turn the log does not have, for the ledger: the log forgets what an epoch has. Empty: it is none."""
+        """The entry's positions with the last marked as lost, or () if its turn was not lost.
+
+        The mark must be stored in the ledger, because the turn log is truncated after each epoch.
+        """
         *others, last = entry.had_by
         return (*others, msgspec.structs.replace(last, participant="")) if self._lost(last) else ()
 
     def just_lost(self, entry: Entry) -> bool:
-        """Whether its turn was of this incarnation: all that led to it comes again."""
+        """Whether the entry's turn was lost in a crash in this incarnation, so all that led to it is redelivered."""
         last = entry.had_by[-1]
         return last.incarnation == self.ancestry.incarnation and (not last.participant or self._lost(last))
 
 
 class Wanted(NamedTuple):
-    """A step or question as a turn comes to it."""
+    """A step or question that a turn has reached, and that needs an id."""
 
     place: str
-    """Token of its place."""
+    """The id derived from its position."""
     message_id: bytes
     kind: Kind
     name: str
@@ -109,13 +113,13 @@ class Wanted(NamedTuple):
     arguments: bytes
     """See `Entry.arguments`."""
     tells: bool
-    """The intent tells it from others of its name."""
+    """The intent is non-empty, and so distinguishes it from others with its name."""
     again: bool
-    """The turn is work that is done again."""
+    """The turn repeats work that was rolled back."""
     replays: bool
-    """What was done at its place is taken, whatever it was."""
+    """It accepts the entry at its position even if the arguments differ."""
     anew: bool = False
-    """The step had failed, and is to be done anew: a failure at another place is no answer."""
+    """It is a retry of a failed step, so it must not be given a failure from another position."""
     is_another: Callable[[Entry], bool] = lambda _: False
     """Whether an entry of the same name is that of another function."""
     objects: bytes = b""
@@ -136,39 +140,39 @@ class Wanted(NamedTuple):
 
 
 class Found(NamedTuple):
-    """What a place has."""
+    """The id that is assigned to a position."""
 
     token: str
     entry: Entry | None = None
-    """Undone until now: the ledger is to hear that it is this place's."""
+    """The entry that was taken over, if any. The caller must record the reassignment in the ledger."""
     unclear: str = ""
-    """Why a person has to say whether it was done."""
+    """Why an operator must decide whether the step ran."""
 
 
 class UndoneEffects:
-    """Of one agent, since the last rollback."""
+    """One agent's undone entries and their reassignments since the last rollback."""
 
     def __init__(self) -> None:
         self._left: dict[str, Entry] = {}
         """Undone entries by token, oldest first."""
         self._by_place: dict[str, list[Entry]] = {}
-        """The same by the token of their places, and by their own."""
+        """Undone entries by their own id, and by the id of each position that has owned them."""
         self._by_intent: dict[tuple[Kind, str, bytes], dict[str, Entry]] = {}
-        """The same by what was to be done, those with keys left out."""
+        """Undone entries without a key, by kind, name and intent."""
         self._placed: dict[str, str] = {}
-        """Place -> token that it has."""
+        """The id assigned to each position."""
         self._begun: dict[bytes, dict[str, Entry]] = {}
-        """What turns did that may run again, by message and token, until they come to it."""
+        """The entries of turns that may run again, by message and id, until the replay reaches them."""
         self._passing: dict[bytes, list[str]] = {}
-        """Places that need not be remembered when the turn of this message is over."""
+        """By message, the positions to remove from `_placed` when its turn ends."""
         self._unclear: set[str] = set()
-        """Places about which a person has to decide."""
+        """Positions about which an operator has to decide."""
         self._taken: set[str] = set()
-        """Tokens that another place has than their own."""
+        """Ids that are assigned to a position other than their own."""
         self._over: set[bytes] = set()
-        """Messages whose turns are over: all, until it is known which have left something."""
+        """Messages whose turns have ended. After `learn`, only those that have undone entries."""
         self._undone: Counter[bytes] = Counter()
-        """Messages whose turns have left something, and how much."""
+        """The number of undone entries of each message."""
         self._have_steps: set[str] = set()
         """Tokens of the steps inside which something was done."""
         self._known = False
@@ -183,21 +187,22 @@ class UndoneEffects:
     def learn(
         self, entries: Iterable[Entry], history: Descent, *, partial: bool = False, running: Container[bytes] = ()
     ) -> None:
-        """Take note of what the ledger has of the agent, by time of claim.
+        """Load the agent's ledger entries, ordered by claim time.
 
-        `running` are messages whose turns have begun. The ledger may know of a commit that a crash has taken from the log.
+        `running` are messages whose turns have started. The ledger may show a commit that the log lost in a crash.
         """
         self._history = history
         self.add(entries, begun=True, running=running)
-        self.partial, self.unread = partial, dict.fromkeys(sorted(self._over) if partial else ())
+        self.partial = partial
+        self.unread = dict.fromkeys(sorted(self._over) if partial else ())
         self._over &= self._undone.keys()
         self._known = True
 
     def add(self, entries: Iterable[Entry], *, begun: bool = False, running: Container[bytes] = ()) -> None:
-        """Take note of entries, perhaps again. With `begun`, their turns have not come to any step since the rollback."""
+        """Index entries, which may be known already. `begun`: their turns have reached no step since the rollback."""
         assert self._history is not None, "learned before"
         for entry in entries:
-            # A step that a cancellation has released may be the only link from the step around it to those inside it.
+            # A nested step that a cancellation released may be the only link between its outer and inner steps.
             released = entry.state is State.RELEASED
             if (released and not step_around(entry.name)) or entry.token in self._left:
                 continue  # it did not happen, or is known
@@ -221,11 +226,11 @@ class UndoneEffects:
                 self._taken.add(entry.token)
 
     def of_turn(self, message_id: bytes) -> list[Entry]:
-        """What earlier runs of a turn have left, and no run has come to since."""
+        """The entries from earlier runs of a turn that no run has reached since."""
         return list(self._begun.get(message_id, {}).values())
 
     def open_questions(self) -> list[Entry]:
-        """Questions without a key or an end, whose turns were not undone."""
+        """Unanswered questions without a key, whose turns were not undone."""
         begun = (entry for entries in self._begun.values() for entry in entries.values())
         asked = (entry for entry in begun if entry.kind is Kind.QUESTION and not entry.ended and not entry.key)
         return [entry for entry in asked if entry.token not in self._left]
@@ -235,26 +240,26 @@ class UndoneEffects:
         return message_id in self._turns
 
     def add_turn(self, message_id: bytes, entries: Iterable[Entry]) -> None:
-        """Take note of what earlier turns of a message did. Its turn comes to its first step now."""
+        """Index the entries from a message's earlier runs. Called when its turn reaches its first step."""
         self._turns.add(message_id)
         self.add(entries, begun=True)
 
     def add_left_by(self, message_id: bytes, entries: Collection[Entry]) -> None:
-        """Take note of the entries of one of `unread`."""
+        """Index the entries of a message in `unread`."""
         del self.unread[message_id]
         self.add(entries)
         if any(entry.token in self._left for entry in entries):
             self._over.add(message_id)
 
     def may_match(self, wanted: Wanted) -> bool:
-        """Whether a call may get what was done at another place."""
+        """Whether a call may be given an entry from another position."""
         if any(entry.intent == wanted.intent for entry in self._by_place.get(wanted.place, ())):
             return False
         logged = self._history is not None and bool(self._history.participant)
         return wanted.again or logged or wanted.place in self._by_place or wanted.place in self._taken
 
     def may_give(self, entry: Entry, wanted: Wanted) -> bool:
-        """Whether an entry for the same call is still to be had."""
+        """Whether an entry with the same name and intent is still available for this call."""
         assert self._history is not None, "learned before"
         gone = entry.token in self._taken or (wanted.anew and entry.state is State.FAILED)
         another = wanted.is_another(entry) or wanted.is_same(entry) is False
@@ -262,21 +267,21 @@ class UndoneEffects:
 
     @property
     def empty(self) -> bool:
-        """Nothing that is known here gives a place another token than its own."""
+        """Whether no loaded entry or assignment is left."""
         return self._known and not (self._left or self._placed or self._taken or self._begun)
 
     @property
     def is_plain(self) -> bool:
-        """Nothing is undone, and each place has its own token."""
+        """Whether nothing is undone, and each position has its own id."""
         return self._known and not (self._left or self._taken)
 
     @property
     def over(self) -> bool:
-        """Each place has its own token from here on."""
+        """Whether each position has its own id from now on, so that this object can be dropped."""
         return self.empty and not self.partial
 
     def turn_over(self, message_id: bytes) -> None:
-        """The message will not be handled again."""
+        """Record that a message will not be handled again."""
         if not self._known or message_id in self._undone:
             self._over.add(message_id)
         if self.partial:
@@ -287,28 +292,30 @@ class UndoneEffects:
             del self._placed[place]
 
     def come_to(self, wanted: Wanted) -> None:
-        """A turn comes to a place: what it has is not for the turn's later steps."""
+        """Record that a turn has reached a position, so that its entry is not offered to the turn's later steps."""
         self._begun.get(wanted.message_id, {}).pop(self._placed.get(wanted.place, wanted.place), None)
 
     def matches(self, wanted: Wanted) -> bool:
-        """Whether it matters what the ledger has under the place's own token."""
+        """Whether there are candidates for this call, so that `find` needs an accurate `known`."""
         return wanted.place not in self._placed and (
             (wanted.kind, wanted.name, wanted.intent) in self._by_intent or self._keyed_otherwise(wanted) is not None
         )
 
     def find(self, wanted: Wanted, *, known: bool) -> Found:
-        """What a place has from here on.
+        """Assign an id to a position, by the rules in the module's docstring.
 
         Args:
-            wanted: The place, and what is to be done there.
-            known: The ledger has an entry under the place's own token.
+            wanted: The call and its position.
+            known: Whether the ledger has an entry under the position's own id.
         """
         place = wanted.place
         if place in self._placed:
             return Found(self._placed[place])
         own = self._by_place.get(place, ())
-        entry = next((each for each in reversed(own) if wanted.intent in (each.intent, each.accepted)), None)
-        diverged = next((each for each in reversed(own) if each.had_by[-1].token == place), None)
+        entry = next(
+            (candidate for candidate in reversed(own) if wanted.intent in (candidate.intent, candidate.accepted)), None
+        )
+        diverged = next((candidate for candidate in reversed(own) if candidate.had_by[-1].token == place), None)
         if entry is None and (wanted.replays or wanted.key):
             entry = diverged
         if entry is None and not known:
@@ -317,7 +324,8 @@ class UndoneEffects:
         if entry is None and (not known or place in self._left or place in self._taken):
             entry, unclear = self._match(wanted, again=wanted.again or diverged is not None or place in self._taken)
         if entry is None and diverged is not None:
-            entry, unclear = diverged, ""
+            entry = diverged
+            unclear = ""
         if entry is None:
             token = self._free(place)
         else:
@@ -333,46 +341,48 @@ class UndoneEffects:
         return Found(token, entry, unclear)
 
     def asks(self, place: str) -> bool:
-        """Whether a person is to decide about this place, or has."""
+        """Whether the match at this position is unclear, and so is up to an operator."""
         return place in self._unclear
 
     def decided(self, place: str, entry: Entry) -> Entry | None:
-        """A person says that what is to be done at a place was done; of what was undone, that is not given again.
+        """Consume an orphan, because an operator has decided that the unclear step did run.
 
         Args:
-            place: Its token.
-            entry: With what the person said.
+            place: The position's id.
+            entry: The settled entry, with the operator's result.
 
         Returns:
-            Which it was: the one with that result, or the oldest.
+            The orphan with that result, or else the oldest, if there is any.
         """
         self._unclear.discard(place)
         alike = self._by_intent.get((entry.kind, entry.name, entry.intent), {}).values()
-        over = list(filter(self._is_orphan, alike))
-        found = next((each for each in over if each.result == entry.result), over[0] if over else None)
-        if found is not None:
-            self._give(found)
-            self._taken.add(found.token)
-        return found
+        orphans = list(filter(self._is_orphan, alike))
+        consumed = next(
+            (orphan for orphan in orphans if orphan.result == entry.result), orphans[0] if orphans else None
+        )
+        if consumed is not None:
+            self._give(consumed)
+            self._taken.add(consumed.token)
+        return consumed
 
     def _match(self, wanted: Wanted, *, again: bool) -> tuple[Entry | None, str]:
-        """Of what was done at other places, what this one gets; or why that is unclear."""
+        """Choose an entry from another position. Returns it, or the reason why the choice is unclear."""
         assert self._history is not None, "learned before"
-        like = [
+        candidates = [
             entry
             for entry in self._by_intent.get((wanted.kind, wanted.name, wanted.intent), {}).values()
             if (again or self._history.just_lost(entry))
             and not (wanted.anew and entry.state is State.FAILED)
             and not wanted.is_another(entry)
         ]
-        compared = [(entry, wanted.is_same(entry)) for entry in like]
+        compared = [(entry, wanted.is_same(entry)) for entry in candidates]
         same = [entry for entry, is_same in compared if is_same]
-        over = list(filter(self._is_orphan, same))
-        ended = [entry for entry in over if entry.ended]
+        orphans = list(filter(self._is_orphan, same))
+        ended = [entry for entry in orphans if entry.ended]
         if len({(entry.state, entry.result, entry.reason) for entry in ended}) > 1:
             return None, _told(ended, "their results differ")
-        if over:
-            return (ended or over)[0], ""
+        if orphans:
+            return (ended or orphans)[0], ""
         if same:
             return ([entry for entry in same if entry.ended] or same)[-1], ""
         vague = [
@@ -383,7 +393,7 @@ class UndoneEffects:
         return None, _told(vague, "not all arguments and objects are known to be the same") if vague else ""
 
     def _is_orphan(self, entry: Entry) -> bool:
-        """Whether all turns that have had it are over, and have not come to it again."""
+        """Whether all turns that have owned the entry ended without reaching it again."""
         return self._over.issuperset(_messages(entry))
 
     def _may_be_twice(self, entry: Entry, wanted: Wanted) -> bool:
@@ -393,10 +403,12 @@ class UndoneEffects:
         return not wanted.harmless or self.partial or entry.token in self._have_steps
 
     def _keyed_otherwise(self, wanted: Wanted) -> Entry | None:
-        """What the same turn did before its code gave the step a key, or took it away."""
-        what = wanted.kind, wanted.name, wanted.intent, not wanted.key
-        begun = (each for each in self.of_turn(wanted.message_id) if each.state is not State.RELEASED)
-        return next((each for each in begun if (each.kind, each.name, each.intent, bool(each.key)) == what), None)
+        """The entry that the same turn recorded before new code added or removed the step's key."""
+        identity = wanted.kind, wanted.name, wanted.intent, not wanted.key
+        begun = (entry for entry in self.of_turn(wanted.message_id) if entry.state is not State.RELEASED)
+        return next(
+            (entry for entry in begun if (entry.kind, entry.name, entry.intent, bool(entry.key)) == identity), None
+        )
 
     def _give(self, entry: Entry) -> None:
         self._begun.get(entry.had_by[-1].message_id, {}).pop(entry.token, None)
@@ -411,14 +423,14 @@ class UndoneEffects:
             if not self._undone[message]:
                 del self._undone[message]
                 self._over.discard(message)
-        what = (entry.kind, entry.name, entry.intent)
-        alike = self._by_intent.get(what, {})
+        identity = (entry.kind, entry.name, entry.intent)
+        alike = self._by_intent.get(identity, {})
         alike.pop(entry.token, None)
         if not alike:
-            self._by_intent.pop(what, None)
+            self._by_intent.pop(identity, None)
 
     def _free(self, place: str) -> str:
-        """The place's own token; the next one where that stands for something else."""
+        """The position's own id, or the first substitute that is not in use."""
         token = place
         while token in self._taken or token in self._left:
             token = next_token(token)
@@ -426,12 +438,12 @@ class UndoneEffects:
 
 
 def _tokens(entry: Entry) -> set[str]:
-    """Of the places that have had it."""
+    """The ids of all positions that have owned the entry."""
     return {entry.token, *(place.token for place in entry.places)}
 
 
 def _messages(entry: Entry) -> set[bytes]:
-    """Whose turns have come to it."""
+    """The ids of all turns that have reached the entry."""
     return {entry.message_id, *(place.message_id for place in entry.places)}
 
 

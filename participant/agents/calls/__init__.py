@@ -1,1 +1,1 @@
-"""Calls between agents and from outside: the caller's journal, answers, circles and kept replies. Pure."""
+"""Request/response calls to agents: the caller's journal, answers, deadlock detection and cached replies. No I/O."""

@@ -1,7 +1,7 @@
-"""Encodes what a handler returns, and gives it back to the caller with its type. Pure.
+"""Encodes a handler's return value together with its type, so that the caller can decode it. No I/O.
 
-An answer names its type: ``["list", ["Receipt"]]``. The caller looks these names up among classes that it has already.
-Nothing is imported by a path.
+An answer names its type as a JSON tree: ``["list", ["Receipt"]]``. The caller resolves these names among classes that
+it has already loaded. A name never causes an import.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ def encode_answer(value: object, declared: Any, agent: str) -> tuple[str, bytes]
     """The name of a value's type, and its encoding.
 
     Raises:
-        Unsavable: It would not come back as it is.
+        Unsavable: The value would not survive a round trip unchanged.
     """
     if type(value) is declared and declared in PLAIN_TYPES:
         return _name_of(declared), schema_of(declared).encode(value, agent, "answer")
@@ -98,13 +98,14 @@ def _name_of(declared: Any) -> str:  # noqa: ANN401 - a type form
 
 
 def _tree(declared: Any) -> list[Any]:  # noqa: ANN401 - a type form
-    origin, arguments = get_origin(declared), get_args(declared)
+    origin = get_origin(declared)
+    arguments = get_args(declared)
     if declared is ... or declared is None:
         return ["NoneType" if declared is None else "..."]
     if isinstance(declared, typing.NewType):
         return _tree(declared.__supertype__)
     if origin is typing.Literal:
-        return ["Union", *(_tree(type(each)) for each in arguments)]
+        return ["Union", *(_tree(type(literal)) for literal in arguments)]
     if origin in {typing.Union, types.UnionType}:
         return ["Union", *map(_tree, arguments)]
     cls = origin or declared
@@ -122,19 +123,19 @@ def type_named(name: str, returned: Iterable[Any], modules: Iterable[str]) -> An
     Raises:
         KeyError: With the name of a class that is not known.
     """
-    candidates = [part for each in returned for part in _parts(each)]
-    candidates += (each for module in modules for each in getattr(sys.modules.get(module), "__dict__", {}).values())
+    candidates = [part for annotation in returned for part in _parts(annotation)]
+    candidates += (member for module in modules for member in getattr(sys.modules.get(module), "__dict__", {}).values())
     known = dict(_STANDARD)
     for cls in candidates:
         if isinstance(cls, type):
-            for each in (named(cls)[0], *named(cls)[2]):
-                known.setdefault(each, cls)
+            for alias in (named(cls)[0], *named(cls)[2]):
+                known.setdefault(alias, cls)
 
-    def made(tree: list[Any]) -> Any:  # noqa: ANN401 - a type form
+    def build(tree: list[Any]) -> Any:  # noqa: ANN401 - a type form
         head, *arguments = tree
-        return known[head][tuple(map(made, arguments))] if arguments else known[head]
+        return known[head][tuple(map(build, arguments))] if arguments else known[head]
 
-    return made(json.loads(name))
+    return build(json.loads(name))
 
 
 def as_defined_now(declared: Any) -> Any:  # noqa: ANN401 - a type form
@@ -151,5 +152,5 @@ def as_defined_now(declared: Any) -> Any:  # noqa: ANN401 - a type form
 def _parts(declared: Any) -> Iterator[Any]:  # noqa: ANN401 - a type form
     cls = class_of(declared)
     yield cls
-    for each in (*get_args(declared), *(type.__subclasses__(cls) if is_message_type(cls) else ())):
-        yield from _parts(each)
+    for nested in (*get_args(declared), *(type.__subclasses__(cls) if is_message_type(cls) else ())):
+        yield from _parts(nested)

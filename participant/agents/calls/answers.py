@@ -1,7 +1,7 @@
-"""The side of the agent that is called: its handler's return value becomes a message. And how that is read. Pure.
+"""Turns the return value of a called handler into an answer message, and decodes it for the caller. No I/O.
 
-The answer is the last message of the turn, so it leaves exactly when the turn commits. An agent sends the answer to a
-call from outside to itself, and keeps it (`participant.agents.calls.replies`).
+The answer is the turn's last message, so it is sent exactly when the turn commits. For an external call, the agent
+sends the answer to itself and caches it (`participant.agents.calls.replies`).
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ if TYPE_CHECKING:
     from participant.agents.hosting.host import AgentHost
 
 FORGOTTEN: Final = "it was forgotten, with all its messages"
-"""Why an agent gives a call up that is no dead letter."""
+"""The failure reason of a call that was dropped, without a dead letter, because its agent was deleted."""
 
 
 def signal(source: str, target: str, name: str, body: object) -> tuple[Envelope, bytes]:
-    """An answer or a probe as a message."""
+    """Build a signal: a control message, such as an answer or a deadlock probe, that is handled without a turn."""
     data = encode(body)
     identity = blake3(data).digest(length=MESSAGE_ID_BYTES)
     envelope = Envelope(identity, AgentId(source), AgentId(target), name, SIGNAL, data)
@@ -43,26 +43,26 @@ def signal(source: str, target: str, name: str, body: object) -> tuple[Envelope,
 
 
 def answering(entry: Handler, agent: Agent) -> Handler:
-    """A handler that runs this one for a call, and sends what it returns."""
+    """Wrap a handler so that its return value is sent to the caller."""
     declared = returned_by(getattr(type(agent), entry.name, entry.function))
 
     def answer(ctx: Context, value: object) -> None:
         ctx.check_open()
         request = cast("AgentHost", ctx.host).mailbox[0][0]
-        target, to = (ctx.self_id, "") if request.source == OUTSIDE else (request.source, request.type)
-        body = Answer(request.id, to, *encode_answer(value, declared, ctx.self_id))
+        target, request_type = (ctx.self_id, "") if request.source == OUTSIDE else (request.source, request.type)
+        body = Answer(request.id, request_type, *encode_answer(value, declared, ctx.self_id))
         delivery = signal(ctx.self_id, target, ANSWER_TYPE, body)
         if len(delivery[1]) > MESSAGE_BYTES_MAX:
             raise too_long(f"answer to {request.type}", len(delivery[1]))
         ctx.sends.append(delivery)
 
-    async def later(ctx: Context, result: Awaitable[object]) -> None:
+    async def answer_when_done(ctx: Context, result: Awaitable[object]) -> None:
         answer(ctx, await result)
 
     def plain(agent: Agent, ctx: Context, message: object) -> Awaitable[None] | None:
         result = entry.function(agent, ctx, message)
         if hasattr(result, "__await__"):
-            return later(ctx, result)
+            return answer_when_done(ctx, result)
         answer(ctx, result)
         return None
 
@@ -70,46 +70,47 @@ def answering(entry: Handler, agent: Agent) -> Handler:
         answer(ctx, await entry.function(agent, ctx, message))
 
     wrapped = Handler(entry.name, awaited if entry.may_await or entry.never_awaits else plain)
-    wrapped.may_await, wrapped.never_awaits = entry.may_await, entry.never_awaits
+    wrapped.may_await = entry.may_await
+    wrapped.never_awaits = entry.never_awaits
     return wrapped
 
 
 def rejection_in(error: BaseException | None) -> Rejected | None:
-    """The rejection with which a handler has ended. Of a task group it is the first, unless a task has failed otherwise."""
+    """The `Rejected` that a handler raised, if any. An exception group counts only if it holds nothing else."""
     if isinstance(error, BaseExceptionGroup):
-        found = [rejection_in(each) for each in error.exceptions]
-        return None if any(each is None for each in found) else found[0]
+        rejections = [rejection_in(member) for member in error.exceptions]
+        return None if any(member is None for member in rejections) else rejections[0]
     return error if isinstance(error, Rejected) else None
 
 
 def rejection(request: Envelope, error: Rejected, *, read: bool = False) -> Answer:
-    """The answer to a request that is rejected. It does not have the error's cause, which is not meant for callers."""
+    """Build the answer to a rejected request. The error's cause is omitted, because it is not meant for callers."""
     cause = error.__cause__
     object.__setattr__(error, "__cause__", None)
     data = encode_error(error)
     object.__setattr__(error, "__cause__", cause)
-    to = "" if request.source == OUTSIDE else request.type
-    return Answer(request.id, to, type(error).__name__, error=data, read=read)
+    request_type = "" if request.source == OUTSIDE else request.type
+    return Answer(request.id, request_type, type(error).__name__, error=data, read=read)
 
 
 def failure_sentence(target: str, request: bytes, reason: str, *, read: bool = False) -> str:
-    """What a caller is told about a request that has no answer."""
+    """The error message for the caller of a request that failed."""
     if read:
         return f"{target} cannot be read: {reason}"
     if reason == CANCELLED:
         return f"the call of {target} was cancelled"
     if reason == FORGOTTEN:
-        return f"{target} has given the call up: {reason}"
-    return f"{target} has given the call up: {reason}. `cleancut dead-letters retry {request.hex()}` gives it again"
+        return f"the call to {target} failed: {reason}"
+    return f"the call to {target} failed: {reason}. Retry it with `cleancut dead-letters retry {request.hex()}`"
 
 
 def value_of(answer: Answer, target: str, *, wanted: Any, request: type, module: str) -> Any:  # noqa: ANN401 - any type
-    """What the handler returned.
+    """Decode the handler's return value from an answer.
 
     Args:
-        answer: It has a value or an error.
-        target: The agent that has answered.
-        wanted: The type that the caller names; None: the one that the answer names.
+        answer: Contains a value or an error.
+        target: The agent that answered.
+        wanted: The type that the caller asked for, or None for the type that the answer names.
         request: The class of the request.
         module: The caller's module.
 
@@ -119,7 +120,8 @@ def value_of(answer: Answer, target: str, *, wanted: Any, request: type, module:
     """
     if answer.error:
         raise decode_error(answer.error)
-    declared, kind = wanted, target.partition("/")[0]
+    declared = wanted
+    kind = target.partition("/")[0]
     try:
         if wanted is None:
             declared = as_defined_now(_type_of(answer.type, kind, request, module, redefinition.definitions))
@@ -144,5 +146,5 @@ def _type_of(name: str, kind: str, request: type, module: str, _definitions: int
         for handled, entry in cls.__cleancut_handlers__.items()
         if issubclass(request, class_of(handled)) or (request is str and named(handled)[0] == "Say")
     ]
-    modules = (*(each.__module__ for each in handlers), request.__module__, module)
+    modules = (*(function.__module__ for function in handlers), request.__module__, module)
     return type_named(name, map(returned_by, handlers), modules)

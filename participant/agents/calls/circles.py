@@ -1,8 +1,9 @@
-"""Finds agents that wait for each other in a circle, by probes that follow the waiting calls. Pure.
+"""Detects call deadlocks (cycles of agents that wait for each other) by sending probes along pending calls. No I/O.
 
-A probe passes only calls that are older than the one at which it began. So of each circle only the newest call gets its
-probe back, and only that call fails. `on_start` and `on_restored` cannot give way: they are tried until they succeed, and
-their callers wait meanwhile. So from their second attempt on their calls count as the oldest, and another one fails.
+A probe follows only calls that are older than the one at which it started. So in each cycle only the newest call gets
+its probe back, and only that call fails. Failing a call of `on_start` or `on_restored` may not break the cycle: they
+are retried until they succeed, while their agent's callers wait. So from their second attempt on, their calls rank as
+the oldest, and another call fails.
 
 Source: Chandy, Misra & Haas 1983, "Distributed deadlock detection".
 """
@@ -33,21 +34,21 @@ class Wait(NamedTuple):
     caller: str
     target: str
     name: str
-    """Of the message's type."""
+    """The name of the request's message type."""
     insists: bool = False
-    """Its turn is an agent's beginning that has failed before."""
+    """The call was made by a retried `on_start` or `on_restored`."""
 
     @property
     def rank(self) -> tuple[bool, int, bytes]:
-        """Of the calls of a circle, the one with the highest rank fails."""
+        """In a cycle, the call with the highest rank fails."""
         return not self.insists, self.since, self.request
 
 
 class Probe(msgspec.Struct, frozen=True):
-    """The calls that it has followed."""
+    """A deadlock probe. `path` lists the calls that it has followed."""
 
     began: int
-    """Tells it from other probes of the same call."""
+    """The start time, which distinguishes it from other probes of the same call."""
     path: tuple[Wait, ...]
 
 
@@ -55,7 +56,7 @@ decode_probe: Final = msgspec.msgpack.Decoder(Probe).decode
 
 
 def oldest_by_target(waits: Iterable[Wait]) -> list[Wait]:
-    """One call stands for all of a turn to the same agent."""
+    """The oldest pending call to each target. It represents all of the turn's calls to that agent."""
     return list({wait.target: wait for wait in sorted(waits, reverse=True)}.values())
 
 
@@ -75,7 +76,7 @@ class Prober:
         return request in self._unhandled
 
     def pass_on(self, probe: Probe, waits: Iterable[Wait]) -> list[Probe]:
-        """The probes that go on from here, each to the target of its last call."""
+        """The probes to forward, each to the target of its last call."""
         first = probe.path[0]
         if self._passed.get(first.request) == probe.began or len(probe.path) >= CIRCLE_AGENTS_MAX:
             return []

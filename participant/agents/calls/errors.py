@@ -1,4 +1,4 @@
-"""How a call ends without an answer."""
+"""The errors that a call to an agent can raise."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ class CallFailed(SnapshotError):
 
 
 class CallDeadlock(CallFailed):
-    """The call closes a circle of agents that wait for each other."""
+    """The call would complete a cycle of agents that wait for each other."""
 
 
 class CallCancelled(CallFailed):
@@ -20,14 +20,14 @@ class CallCancelled(CallFailed):
 
 
 class CallTimeout(TimeoutError):
-    """No answer came in time. The request is not taken back: the agent still handles it."""
+    """No answer arrived in time. The request is not withdrawn: the agent still handles it."""
 
     def __init__(self, *arguments: object) -> None:  # else `inspect.signature` finds none
         super().__init__(*arguments)
 
 
 class Rejected(Exception):
-    """Raise this, or a subclass, to say no to a message: the turn is undone, and is neither tried again nor a dead letter.
+    """Raise this, or a subclass, to reject a message. The turn is undone, with no retry and no dead letter.
 
     The caller gets the error with its class, its arguments and its attributes. Keywords become attributes:
     ``Rejected("sold out", left=0).left``.

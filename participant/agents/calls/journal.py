@@ -1,8 +1,9 @@
-"""The caller's side: which entry of the journal a call is, and what an answer changes. Pure.
+"""Matches outgoing calls to journal entries, and records their answers. No I/O.
 
-A running participant and a replay of its log call the same functions, so both come to the same state.
+A turn's journal holds its finished steps and its calls until the turn commits, so that a replay does not repeat them.
+Live execution and log replay call the same functions, so both reach the same state.
 
-Each cut has exactly one of three things for an entry: the request, the answer on its way, or the answer in the entry.
+For each call entry, a snapshot contains exactly one of: the request, the answer in flight, or the answer in the entry.
 """
 
 from __future__ import annotations
@@ -36,16 +37,18 @@ class Request(NamedTuple):
 
 
 class Places:
-    """Gives the calls of one attempt the ids of their requests.
+    """Assigns request ids to the calls of one attempt.
 
-    A call that an earlier attempt has made gets the same id, even if the calls now come in another order.
+    A call that an earlier attempt made gets the same id, even if the calls are now made in another order. A call is
+    *placed* if it is identified by its position in the handler, rather than by its content. `within` is the id of the
+    enclosing step, if any.
     """
 
     def __init__(self, host: AgentHost, message: bytes, within: str = "") -> None:
         self._prefix = b"cleancut call\0" + message + host.id_bytes + (b"\0" + within.encode() if within else b"")
         self._counts: Counter[str] = Counter()
         self.unclaimed: dict[bytes, Request] = {}
-        """Calls of earlier attempts to which this one has not come."""
+        """Calls of earlier attempts that this attempt has not matched yet."""
         self._equal: dict[Request, deque[bytes]] = {}
         self._in_lane: dict[tuple[Request, str], deque[bytes]] = {}
         self._placed: dict[str, deque[bytes]] = {}
@@ -75,8 +78,8 @@ class Places:
         return identities[0] if identities else None
 
     def new(self, request: Request, *, placed: bool) -> bytes:
-        """The id of a new request. It is the same after a rollback, so the other agent's steps keep their tokens."""
-        # Tasks come to their calls in any order. So these are counted among equal calls only.
+        """The id of a new request. It is the same after a rollback, so the callee's steps keep their ids."""
+        # Concurrent tasks make their calls in any order, so those are numbered among equal calls only.
         series = request.name if placed else f"{request.name}\0{request.target}\0{request.intent.hex()}"
         while True:
             self._counts[series] += 1
@@ -91,7 +94,7 @@ def keep(host: AgentHost, entry: FinishedStep) -> None:
 
 
 def pop_signals(host: AgentHost, count: int) -> list[tuple[Envelope, bytes]]:
-    """Take so many of the newest answers and probes out of a mailbox. They are returned in their order."""
+    """Remove the newest `count` signals (such as answers and probes) from a mailbox, and return them oldest first."""
     signals: list[tuple[Envelope, bytes]] = []
     others: list[tuple[Envelope, bytes]] = []
     while len(signals) < count and host.mailbox:
@@ -102,13 +105,16 @@ def pop_signals(host: AgentHost, count: int) -> list[tuple[Envelope, bytes]]:
 
 
 def _answered(entry: FinishedStep, answer: Answer) -> FinishedStep:
-    """A request that is retried as a dead letter is answered again. A value or a rejection is its last answer."""
+    """Add an answer to a call entry. A retried dead letter is answered again, but a value or a rejection is final."""
     earlier = decode_note(entry.result).answer
     return entry if earlier is not None and (earlier.value or earlier.error) else noted(entry, answer=answer)
 
 
 def take_signal(host: AgentHost, message: Envelope) -> Answer | None:
-    """Put an answer where it belongs, and return it. It is dropped if its turn is over. A probe changes nothing."""
+    """Apply a signal, and return it if it is an answer.
+
+    An answer is stored with its call, or dropped if the calling turn has ended. A deadlock probe changes nothing.
+    """
     if message.type == CANCEL_TYPE:
         take_order(host, message)
     if message.type != ANSWER_TYPE:

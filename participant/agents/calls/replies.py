@@ -1,6 +1,7 @@
-"""The newest answers of one agent to calls from outside, so that the same token gets the same reply. Pure.
+"""Caches an agent's latest replies to external calls, so that a repeated idempotency key gets the same reply. No I/O.
 
-They are kept in blocks. Each is one chunk of an epoch, and only the newest changes. The oldest block makes room.
+Replies are grouped in blocks, each stored as one chunk of an epoch. New replies go into the newest block. When the
+cache is full, the oldest block is evicted.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ if TYPE_CHECKING:
 _BLOCK_REPLIES: Final = 256
 _BLOCK_BYTES: Final = 64 * KIB
 _BLOCKS_MIN: Final = 16
-"""So many replies are kept whatever their size: their callers may still wait for an epoch."""
+"""This many blocks are kept regardless of size, because their callers may still be waiting for an epoch."""
 
 
 class Block:
@@ -65,6 +66,7 @@ class KeptReplies:
         if last is None or len(last.replies) >= _BLOCK_REPLIES or last.size >= _BLOCK_BYTES or request in last.replies:
             blocks.append(Block({}, 0))
         elif self._frozen:
+            # Copy on write: a snapshot refers to this block.
             blocks[-1] = Block(dict(last.replies), last.size)
         self._frozen = False
         blocks[-1].replies[request] = data
@@ -82,20 +84,20 @@ class KeptReplies:
         return bool(self._blocks)
 
     def remove(self, request: bytes) -> None:
-        """Forget a reply. Its block is replaced, since a cut may have it."""
+        """Remove a reply. Its block is copied, because a snapshot may refer to it."""
         blocks = self._blocks
-        at = next((at for at in reversed(range(len(blocks))) if request in blocks[at].replies), None)
-        if at is None:
+        index = next((index for index in reversed(range(len(blocks))) if request in blocks[index].replies), None)
+        if index is None:
             return
-        replies = dict(blocks[at].replies)
+        replies = dict(blocks[index].replies)
         size = len(replies.pop(request))
         self._count -= 1
         self._bytes -= size
         if replies:
-            blocks[at] = Block(replies, blocks[at].size - size)
+            blocks[index] = Block(replies, blocks[index].size - size)
         else:
-            del blocks[at]
-            self._frozen = True  # a cut may have the block that is the last now
+            del blocks[index]
+            self._frozen = True  # a snapshot may refer to the block that is now the last
 
     def freeze(self) -> tuple[Block, ...]:
         """The blocks, for a cut. They never change afterwards, so the same object has the same chunk."""

@@ -1,4 +1,4 @@
-"""Lets the same token retry a call that an adapter has rejected for an unclassified error. Pure.
+"""Lets the same token retry a call that an adapter has rejected for an unclassified error. No I/O.
 
 Such a rejection ends its message like any other, and a conversation commits its closed transcript with it. The agent
 also keeps a *retry point*: the failed turn's message and journal, and the changes that revert that commit. A retry is

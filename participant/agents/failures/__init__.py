@@ -1,1 +1,1 @@
-"""What happens to a message whose handler raised: policies, retries and dead letters. Pure."""
+"""What happens to a message whose handler raised: policies, retries and dead letters. No I/O."""

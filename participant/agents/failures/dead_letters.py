@@ -1,6 +1,6 @@
-"""The dead letters of one agent, and how a stopped agent starts again. Pure.
+"""Stores an agent's dead letters, and stops and resumes the agent. No I/O.
 
-A running participant and a replay of its log call the same functions, so both come to the same state.
+Live execution and log replay call the same functions, so both reach the same state.
 
 No dead letter is ever dropped to make room. An agent that has too many stops, until some are retried or dropped.
 """
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from protocol.epochs.journal import FinishedStep
 
 FULL: Final = StopCause(
-    reason="it has no room for more dead letters; it goes on after `cleancut dead-letters retry` or `drop`", full=True
+    reason="it has no room for more dead letters; it resumes after `cleancut dead-letters retry` or `drop`", full=True
 )
 
 
@@ -40,7 +40,7 @@ class Letters:
     def __init__(self, letters: Iterable[Letter] = ()) -> None:
         self._kept: dict[bytes, Letter] = {}
         self._calls: dict[bytes, bytes] = {}
-        """Request -> the message whose turn has sent it."""
+        """Maps the id of a request to the id of the message whose turn sent it."""
         self._bytes = 0
         self._frozen: tuple[Letter, ...] | None = None
         for letter in letters:
@@ -56,31 +56,31 @@ class Letters:
 
     @property
     def newest(self) -> Letter:
-        """The last one that was added. There must be one."""
+        """The most recently added dead letter. There must be one."""
         return next(reversed(self._kept.values()))
 
     def all(self) -> tuple[Letter, ...]:
-        """All of them. It is the same object until they change, so an epoch sees that it need not encode them again."""
+        """All dead letters. The same object is returned until they change, so an epoch can skip encoding them."""
         if self._frozen is None:
             self._frozen = tuple(self._kept.values())
         return self._frozen
 
     def get(self, identity: bytes) -> Letter | None:
-        """The one with this id."""
+        """The dead letter with this message id."""
         return self._kept.get(identity)
 
     def that_called(self, request: bytes) -> Letter | None:
-        """The one whose turn has sent this request."""
+        """The dead letter whose turn sent this request."""
         return self._kept.get(self._calls.get(request, b""))
 
     def replace(self, letter: Letter) -> None:
-        """Change one, in its place."""
+        """Update a dead letter, keeping its position."""
         self._bytes += _size(letter) - _size(self._kept[letter.message.id])
         self._kept[letter.message.id] = letter
         self._frozen = None
 
     def add(self, letter: Letter) -> None:
-        """Keep one, in place of an earlier one of the same message."""
+        """Add a dead letter, replacing any earlier one for the same message."""
         self.pop(letter.message.id)
         self._kept[letter.message.id] = letter
         self._bytes += _size(letter)
@@ -88,7 +88,7 @@ class Letters:
         self._frozen = None
 
     def pop(self, identity: bytes) -> Letter | None:
-        """Take one out."""
+        """Remove and return a dead letter."""
         letter = self._kept.pop(identity, None)
         if letter is not None:
             self._bytes -= _size(letter)
@@ -103,16 +103,16 @@ def _size(letter: Letter) -> int:
 
 
 def with_own_id(message: Envelope) -> Envelope:
-    """An input whose token another input has, with an id of its own. Its first byte says that it has no token."""
+    """Give a new id to an input whose idempotency key was reused. A zero first byte marks an id that has no key."""
     digest = blake3(message.id + message.type.encode() + message.body).digest(length=MESSAGE_ID_BYTES - 1)
     return msgspec.structs.replace(message, id=b"\0" + digest)
 
 
 def put_aside(host: AgentHost, letter: Letter) -> None:
-    """Let an agent keep a dead letter."""
+    """Store a dead letter, and stop the agent if that reaches the limit."""
     earlier = host.letters.get(letter.message.id)
     if earlier is not None and earlier.message.body != letter.message.body:
-        # Its token was forgotten, and then used for another input.
+        # The idempotency key expired and was reused for another input. Keep both.
         message = with_own_id(earlier.message)
         steps = tuple(msgspec.structs.replace(step, message_id=message.turn_id) for step in earlier.steps)
         host.letters.add(msgspec.structs.replace(earlier, message=message, steps=steps))
@@ -123,7 +123,7 @@ def put_aside(host: AgentHost, letter: Letter) -> None:
 
 
 def drop(host: AgentHost, identity: bytes) -> Letter | None:
-    """Take a dead letter from an agent. None: it has no such letter."""
+    """Remove and return a dead letter, if it exists. An agent that had stopped for lack of capacity resumes."""
     letter = host.letters.pop(identity)
     if host.stop_cause is not None and host.stop_cause.full and not host.letters.full:
         resume(host)
@@ -131,7 +131,7 @@ def drop(host: AgentHost, identity: bytes) -> Letter | None:
 
 
 def retry(host: AgentHost, identity: bytes) -> tuple[Envelope, bytes] | None:
-    """Make a dead letter a message again, with all its attempts. The caller delivers it. None: there is no such letter."""
+    """Turn a dead letter, if it exists, back into a message with its attempts reset. The caller delivers it."""
     letter = drop(host, identity)
     return None if letter is None else _as_message(host, letter)
 
@@ -158,8 +158,9 @@ def set_journal(host: AgentHost, identity: bytes, steps: tuple[FinishedStep, ...
 
 
 def stop(host: AgentHost, cause: StopCause | None) -> None:
-    """Let an agent begin no more turns."""
-    host.dead, host.stop_cause = True, cause
+    """Prevent an agent from starting turns."""
+    host.dead = True
+    host.stop_cause = cause
 
 
 def resume(host: AgentHost) -> None:
@@ -167,9 +168,10 @@ def resume(host: AgentHost) -> None:
     if host.mailbox and not (host.stop_cause is not None and host.stop_cause.full):
         turn = host.mailbox[0][0].turn_id
         set_journal(host, turn, tuple(map(_as_recorded, host.journals.get(turn, {}).values())))
-    host.dead, host.stop_cause = False, None
+    host.dead = False
+    host.stop_cause = None
 
 
 def _as_recorded(step: FinishedStep) -> FinishedStep:
-    """The history has this end with the turn that failed. The next turn only takes it from the record."""
+    """Mark a step as replayed, because the history already lists its execution under the turn that failed."""
     return step if step.course is None else msgspec.structs.replace(step, course=step.course.recorded())

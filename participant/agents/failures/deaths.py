@@ -1,11 +1,12 @@
-"""Finds the message that kills its process, from what the turns were doing at each death. Pure.
+"""Identifies a poison message from what the turns were doing each time the process died. No I/O.
 
-A failure policy never learns of a segfault, or of a process that ran out of memory. Without this, such a message would be
-handled again after each start, and no other agent of the participant would ever be served.
+A failure policy never sees a segfault or an out-of-memory kill. Without this module, a message that causes one would
+be handled again after each restart, and the participant's other agents would never be served.
 
-A message whose turn is running when the process dies is a suspect, and the death counts against it. After repeated deaths the
-suspects run one at a time (`isolation`). A suspect is guilty once it has enough deaths and was the only suspect running at the
-last one. A turn that waits for a person, a call or a timer is not running. A turn that gets further than before starts a new count.
+A message whose turn is running when the process dies is a suspect, and the death counts against it. After repeated
+deaths the suspects run one at a time (`isolation`). A suspect is guilty once it has enough deaths and was the only
+suspect running at the last one. A turn that waits for a person, a call or a timer is not running. A turn that gets
+further than before starts a new count.
 """
 
 from __future__ import annotations
@@ -36,11 +37,11 @@ KILLED: Final = Cause(isolate_after=7, guilty_after=10)
 _NOTED_DEATHS: Final = 2
 """The count with which a worker's message becomes a suspect; see `Legacy`."""
 NOT_COUNTED: Final = 0xFFFF
-"""In place of a number of steps. No turn has so many."""
+"""Sentinel for an unknown number of steps. No turn has this many."""
 
 
 class State(IntEnum):
-    """What is known of a message."""
+    """What a message's turn was doing when it was last recorded."""
 
     NOT_BEGUN = 0
     OPEN = 1
@@ -60,7 +61,7 @@ RUNNING: Final = frozenset({State.OPEN, State.RUNS, State.ENDS, State.RUNS_NEWES
 
 
 class Mark(NamedTuple):
-    """What a process leaves behind of one message."""
+    """The record of one message that survives the death of the process."""
 
     message: bytes
     state: int
@@ -92,10 +93,11 @@ def after_death(left: Iterable[Mark], cause: Cause) -> list[Mark]:
 
 
 class Legacy(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What a worker leaves in the database for the next hosts of its agents.
+    """The crash records that a worker stores in the database for the next hosts of its agents.
 
-    Turns cost no write while all is well, so nothing is known of a first death. The agents are *wary* afterwards: they note their
-    messages before they begin. Those that are noted at the next death count as having seen both, and are watched from then on.
+    Normally turns write nothing here, so nothing is known about a first death. For `wary_ns` afterwards, agents record
+    each message id in `noted` before its turn starts. Messages that are recorded at the next death are charged with
+    both deaths, and are monitored from then on.
     """
 
     marks: tuple[Mark, ...] = ()
@@ -103,14 +105,14 @@ class Legacy(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     wary_ns: int = 0
 
     def after_death(self) -> Legacy:
-        """What follows if its worker was lost. Counting the result once more adds no death."""
+        """The records after the worker has died. Applying this to its own result counts no further death."""
         known = {mark.message for mark in self.marks if mark.deaths}
         marks = {mark.message: mark for mark in after_death(self.marks, UNKNOWN)}
         marks |= {key: Mark(key, State.NOT_BEGUN, _NOTED_DEATHS) for key in self.noted if key not in known}
         return Legacy(marks=tuple(marks.values()), wary_ns=WARY_NS)
 
     def suspects(self) -> list[Mark]:
-        """The marks with which the next host begins. The newest ones with the most deaths stay."""
+        """The marks with which the next host starts. Beyond a limit, the newest with the most deaths are kept."""
         return [
             Mark(
                 mark.message,
@@ -123,16 +125,17 @@ class Legacy(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 def _counted(mark: Mark) -> Mark:
-    deaths, most = mark.deaths, mark.steps_before
-    further = mark.steps != NOT_COUNTED and mark.steps > most
-    if further or (most == NOT_COUNTED and mark.steps != NOT_COUNTED):
-        most = mark.steps
+    deaths = mark.deaths
+    most_steps = mark.steps_before
+    further = mark.steps != NOT_COUNTED and mark.steps > most_steps
+    if further or (most_steps == NOT_COUNTED and mark.steps != NOT_COUNTED):
+        most_steps = mark.steps
     if mark.state in RUNNING:
         deaths = 1 if further else min(deaths + 1, 255)
     elif mark.state == State.WAITS:
         # It reached its wait without a crash.
         deaths = min(deaths, 1)
-    return Mark(mark.message, mark.state, deaths, most)
+    return Mark(mark.message, mark.state, deaths, most_steps)
 
 
 def _find_guilty(running: list[Mark], cause: Cause) -> Mark | None:

@@ -1,12 +1,12 @@
-"""Which steps are done anew when a dead letter is retried or a stopped agent resumes. Pure.
+"""Decides which steps run again when a dead letter is retried or a stopped agent resumes. No I/O.
 
-A step that has failed has a recorded end, and raises `StepFailed` whenever its turn runs again. A retry would then fail
-for ever. So the failed steps that ended the turn begin a new *round*, with a token of their own. The same holds for a
-question that has expired.
+A failed step has a recorded outcome, and raises `StepFailed` whenever its turn is replayed. A retry would therefore
+fail forever. So the failed steps that ended the turn start a new *round*, with a new step id. The same applies to an
+expired question.
 
-A failure that the handler has dealt with stays: it may have booked with a second supplier since.
+A failure that the handler dealt with stays recorded: the handler may have booked with a second supplier since.
 
-The journal of the message holds the round, in an entry of its own in place of the failed one.
+The round number is stored in the message's journal, in an entry that replaces the failed one.
 """
 
 from __future__ import annotations
@@ -27,23 +27,23 @@ if TYPE_CHECKING:
     from protocol.epochs.journal import FinishedStep, Position
 
 DONE_BUT: Final = "it was done, and "
-"""The reason of a step begins so if it has happened, and only its result could not be saved."""
+"""Prefix of the stored failure reason of a step that took effect, but whose result could not be saved."""
 _DEPTH_MAX: Final = 16
 
 
 def round_of(journal: Mapping[Position, FinishedStep], position: Position) -> int:
-    """How often the step at this position was begun anew."""
+    """How many new rounds the step at this position has started."""
     kind, name, ordinal, key = position
-    noted = journal.get((ROUND + kind, name, ordinal, key))
-    return 0 if noted is None else msgspec.msgpack.decode(noted.result, type=int)
+    entry = journal.get((ROUND + kind, name, ordinal, key))
+    return 0 if entry is None else msgspec.msgpack.decode(entry.result, type=int)
 
 
 def next_round(journal: dict[Position, FinishedStep], failed: FinishedStep) -> None:
-    """Have a failed step done anew when the turn comes to it again."""
+    """Make a failed step run again when the turn next reaches it."""
     number = round_of(journal, failed.position) + 1
     journal.pop(failed.position, None)
-    noted = msgspec.structs.replace(failed, kind=ROUND + failed.kind, result=msgspec.msgpack.encode(number))
-    journal[noted.position] = noted
+    entry = msgspec.structs.replace(failed, kind=ROUND + failed.kind, result=msgspec.msgpack.encode(number))
+    journal[entry.position] = entry
 
 
 def give_up(journal: dict[Position, FinishedStep], error: BaseException) -> None:
@@ -57,11 +57,11 @@ def give_up(journal: dict[Position, FinishedStep], error: BaseException) -> None
 
 
 def in_the_way(known: FinishedStep, call: StepCall) -> bool:
-    """Whether an agent's beginning does a step anew although this is known of it, so that corrected code can succeed."""
+    """Whether a startup turn (such as `on_start`) reruns a step despite its record, so that fixed code can succeed."""
     failed = known.state == State.FAILED.value
     diverged = known.intent != call.intent and call.diverged == "refuse"
     if call.idempotent and not call.wants_token and not call.key:
-        return failed or diverged  # no token guards it, so it may be repeated under any
+        return failed or diverged  # it does not deduplicate by step id, so a new id is safe
     return failed and diverged and not known.reason.startswith(DONE_BUT)
 
 
@@ -69,5 +69,5 @@ def _comes_from_step(error: BaseException | None, depth: int) -> bool:
     if error is None or not depth:
         return False
     if isinstance(error, BaseExceptionGroup):
-        return all(_comes_from_step(each, depth - 1) for each in error.exceptions)
+        return all(_comes_from_step(member, depth - 1) for member in error.exceptions)
     return isinstance(error, StepFailed | QuestionExpired) or _comes_from_step(error.__cause__, depth - 1)

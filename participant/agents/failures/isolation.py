@@ -1,7 +1,8 @@
-"""Starts suspect messages one at a time, so that the next crash identifies the poison message. Pure.
+"""Starts suspect messages one at a time, so that the next crash identifies the poison message. No I/O.
 
-A harmless turn can take hours, so the next suspect waits only for a limited time. If a crash then finds several running, the
-one that started last goes first after the restart. The time doubles with each crash, which also isolates a slow poison message.
+A suspect is a message whose turn was running when the process died. A harmless turn can take hours, so the next suspect
+waits only for a limited time. If a crash then finds several running, the one that started last goes first after the
+restart. The time doubles with each crash, which also isolates a slow poison message.
 """
 
 from __future__ import annotations

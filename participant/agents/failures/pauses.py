@@ -1,4 +1,4 @@
-"""Reads in the error of any HTTP client how long the server wants to be left alone. Pure."""
+"""Extracts the retry delay that a server asked for from the exception of any HTTP client. No I/O."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ from protocol.limits import ASKED_PAUSE_SECONDS_MAX
 
 _ERRORS_MAX: Final = 64
 _IN_TEXT: Final = re.compile(r"""retryDelay['"]: ?['"]([\d.]+)s""")
-"""Google's APIs say it in the body."""
+"""Google's APIs put the delay in the response body."""
 
 
 def errors_in(error: BaseException) -> Iterator[BaseException]:
     """The error, its causes, and the members of its groups. The outermost comes first."""
-    found = [error]
-    for each in found:
-        yield each
-        members = each.exceptions if isinstance(each, BaseExceptionGroup) else ()
-        found += [inner for inner in (*members, each.__cause__) if inner is not None][: _ERRORS_MAX - len(found)]
+    errors = [error]
+    for current in errors:
+        yield current
+        members = current.exceptions if isinstance(current, BaseExceptionGroup) else ()
+        errors += [inner for inner in (*members, current.__cause__) if inner is not None][: _ERRORS_MAX - len(errors)]
 
 
 def headers_of(error: BaseException) -> dict[str, str]:
@@ -36,7 +36,7 @@ def headers_of(error: BaseException) -> dict[str, str]:
 
 
 def said_by(error: BaseException) -> str:
-    """Its text, and the body of its response, which most errors do not quote."""
+    """The error's message plus the response body, which most errors do not include."""
     parts = []
     with suppress(Exception):  # as above; and the body of a stream may not have been read
         parts += [str(error), str(getattr(error, "body", ""))]
@@ -45,11 +45,11 @@ def said_by(error: BaseException) -> str:
 
 
 def asked_pause_ns(error: BaseException) -> int:
-    """The longest pause for which a server behind this error has asked, as with ``Retry-After``; 0: none has."""
+    """The longest delay that a server requested (as with ``Retry-After``) in this error or its causes, or 0."""
     seconds = 0.0
-    for each in errors_in(error):
-        with suppress(Exception):  # a pause that cannot be read is none
-            seconds = max(seconds, _seconds(each))
+    for cause in errors_in(error):
+        with suppress(Exception):  # ignore a delay that cannot be parsed
+            seconds = max(seconds, _seconds(cause))
     return int(min(seconds, ASKED_PAUSE_SECONDS_MAX) * 1e9)
 
 
@@ -57,11 +57,13 @@ def _seconds(error: BaseException) -> float:
     headers = headers_of(error)
     with suppress(KeyError, ValueError):
         return float(headers["retry-after-ms"]) / 1000
-    if (asked := headers.get("retry-after")) is None:
-        return float(found[1]) if (found := _IN_TEXT.search(said_by(error))) else 0
+    retry_after = headers.get("retry-after")
+    if retry_after is None:
+        match = _IN_TEXT.search(said_by(error))
+        return float(match[1]) if match else 0
     with suppress(ValueError):
-        return float(asked)
+        return float(retry_after)
     from email.utils import parsedate_to_datetime
 
-    # Both times are of the server's clock.
-    return (parsedate_to_datetime(asked) - parsedate_to_datetime(headers["date"])).total_seconds()
+    # Both times come from the server's clock, so clock skew does not matter.
+    return (parsedate_to_datetime(retry_after) - parsedate_to_datetime(headers["date"])).total_seconds()

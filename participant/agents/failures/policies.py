@@ -1,7 +1,7 @@
 """Failure policies: what happens to a message whose handler raised.
 
 The message is tried again, becomes a dead letter, or stops its agent. `decide` depends only on the policy, the error
-and the number of the attempt, not on a clock or on chance. The number of attempts is part of the message
+and the attempt number, not on a clock or on randomness. The number of attempts is part of the message
 (`Envelope.attempts`), so it survives restarts and restores.
 """
 
@@ -45,7 +45,7 @@ class Backoff(Plain, frozen=True, kw_only=True):
 
 
 class DeadLetter(Plain, frozen=True):
-    """Put the message aside, with the reason, and go on with the next one."""
+    """Store the message as a dead letter, with the reason, and continue with the next one."""
 
 
 class Stop(Plain, frozen=True):
@@ -72,19 +72,18 @@ class Retry(Plain, frozen=True, kw_only=True):
 
 
 PATIENT: Final = Retry(attempts=20, backoff=Backoff(maximum=60.0), order="sender")
-"""The default policy. It tries for some eleven minutes: time for a service to restart, or for a wrong deploy to be
-mended."""
+"""The default policy. It retries for about eleven minutes: enough to restart a service or fix a bad deploy."""
 
 
 FailurePolicy: TypeAlias = Retry | DeadLetter | Stop
 
 
 ASK_AGAIN: Final = Backoff(maximum=60.0)
-"""Pauses before a turn runs again whose resolver raised."""
+"""Backoff before rerunning a turn in which a step's resolver raised."""
 
 
 def until_it_succeeds(policy: FailurePolicy, attempt: int) -> Retry:
-    """The policy for ``on_start``, ``on_restored`` and migrations. An agent that went on without them would be empty."""
+    """The policy for ``on_start``, ``on_restored`` and migrations. Skipping one would leave the agent uninitialized."""
     return policy if isinstance(policy, Retry) and attempt < policy.attempts else _ENDLESS
 
 
@@ -95,7 +94,7 @@ class RetryAfter(Plain, frozen=True, kw_only=True):
     """The message stays at the head of the mailbox. It is handled again from `at` on."""
 
     at: int
-    """Instant."""
+    """Driver time, in nanoseconds."""
     attempt: int
     """The attempt that failed, from 1."""
     reason: str
@@ -113,7 +112,7 @@ class Retrying(Plain, frozen=True, kw_only=True):
 
 
 class DeadLettered(Plain, frozen=True, kw_only=True):
-    """The message was put aside."""
+    """The message became a dead letter."""
 
     agent: str
     """The agent that keeps it: its target, or its sender if it could not be sent."""
@@ -124,15 +123,15 @@ class DeadLettered(Plain, frozen=True, kw_only=True):
     """The error with its type, or why no handler could take the message."""
     attempts: int
     at: int
-    """Instant, on the clock of the process that put it aside."""
+    """When it became a dead letter, in nanoseconds on the clock of the process that handled it."""
     steps: tuple[FinishedStep, ...] = ()
     """Finished steps of its turn. A retry does not do them again."""
     traceback: str = ""
-    """Of its last attempt, without Cleancut's own frames; empty: no handler has raised."""
+    """The last attempt's traceback, without Cleancut's own frames. Empty if no handler raised."""
 
     @property
     def id(self) -> str:
-        """Names it for a retry or a drop: the id of its message, in hex."""
+        """The message's id in hex. Use it to retry or drop the dead letter."""
         return self.message.id.hex()
 
 
@@ -144,14 +143,14 @@ class Stopped(Plain, frozen=True, kw_only=True):
     reason: str
     attempts: int
     at: int
-    """Instant."""
+    """When the agent stopped, in nanoseconds on the clock of its process."""
 
 
 FailureOutcome: TypeAlias = RetryAfter | DeadLettered | Stopped
 
 
 def _reason(error: BaseException) -> str:
-    """The error of a task group only counts the errors of its tasks, so the first of these is named, too."""
+    """Describe an error. An exception group's message only counts its members, so the first member is added."""
     first = error
     while isinstance(first, BaseExceptionGroup):
         first = first.exceptions[0]
@@ -174,7 +173,7 @@ def decide(
     """
     reason = _reason(error)
     if isinstance(error, NoHost) and attempt < PATIENT.attempts:
-        # Participants start in any order. That must cost no message, however impatient the policy is.
+        # Participants start in any order. That must not dead-letter a message, whatever the policy says.
         return RetryAfter(at=now + PATIENT.backoff.wait_ns(attempt), attempt=attempt, reason=reason)
     if isinstance(policy, Retry):
         if attempt < policy.attempts:

@@ -1,10 +1,11 @@
-"""Messages of one agent that have failed and wait for their next attempt, while others go on. Pure.
+"""Holds an agent's failed messages until their next attempt, while other messages are handled. No I/O.
 
-Each sender's messages keep their order: later ones wait behind the one that failed. Input from outside has many
-callers, but one sender's name. It keeps its order through a short outage, but does not wait behind a message that keeps
-failing, nor behind a call, whose caller waits for it alone. Timers have their agent as sender, but each stands for itself: it waits behind no message, and none behind it.
-
-A policy that keeps the order of the whole agent brings only its timers here. Other timers go on, and all messages wait.
+Rules:
+    * Each sender's messages keep their order: later ones wait behind the one that failed.
+    * All external input shares one sender name. It keeps its order through a short outage, but does not wait behind a
+      message that keeps failing, or behind a call.
+    * A timer's sender is its own agent, but each timer is independent: it neither waits for nor blocks other messages.
+    * With ``order="agent"``, only failed timers are held here. Other timers still run, and all other messages wait.
 """
 
 from __future__ import annotations
@@ -21,15 +22,15 @@ if TYPE_CHECKING:
     from participant.agents.failures.policies import RetryAfter
 
 OUTSIDE_ORDER_ATTEMPTS: Final = 9
-"""After so many failures of a message from outside, later ones go on. With the default pauses, that takes 26 s. Most
-services restart in less, and a message that always fails does not hold up other callers for longer."""
+"""After this many failures an external message stops blocking later ones. That takes 26 s with the default backoff:
+long enough for most services to restart, and a bound on how long a bad message delays other callers."""
 
 Message: TypeAlias = tuple[Envelope, bytes]
 """Decoded and encoded."""
 
 
 class Fired(NamedTuple):
-    """The message of a timer, in a mailbox. Epochs do not keep this difference to one that an agent has sent itself."""
+    """Marks a mailbox entry as a fired timer. Epochs do not distinguish it from a message the agent sent itself."""
 
     envelope: Envelope
     data: bytes
@@ -78,8 +79,9 @@ class Retries:
             self._behind = deque()
         envelope = message[0]
         sender: str = envelope.source
-        out_of_line = sender == OUTSIDE and (envelope.is_call or envelope.attempts >= OUTSIDE_ORDER_ATTEMPTS)
-        if out_of_line or type(message) is Fired or (sender == envelope.target and sender in self.held):
+        unordered = sender == OUTSIDE and (envelope.is_call or envelope.attempts >= OUTSIDE_ORDER_ATTEMPTS)
+        if unordered or type(message) is Fired or (sender == envelope.target and sender in self.held):
+            # A unique key, so that no other message queues behind this one.
             sender = f"{sender} {envelope.id.hex()}"
         self.held[sender] = _Held(deque([message]), failure)
         heappush(self._due, (failure.at, sender))
@@ -87,31 +89,35 @@ class Retries:
     def end_pauses(self, reason: str) -> None:
         """Make the attempts due whose reason begins with this text."""
         held = self.held
-        self._due = sorted((0 if held[who].failure.reason.startswith(reason) else at, who) for at, who in self._due)
+        self._due = sorted(
+            (0 if held[sender].failure.reason.startswith(reason) else at, sender) for at, sender in self._due
+        )
 
     def end_pauses_of(self, messages: Container[bytes]) -> None:
         """Make the attempts at the messages with these ids due."""
-        self._due = sorted((0 if self.held[who].messages[0][0].id in messages else at, who) for at, who in self._due)
+        self._due = sorted(
+            (0 if self.held[sender].messages[0][0].id in messages else at, sender) for at, sender in self._due
+        )
 
     def discard(self, messages: Container[bytes]) -> None:
         """Drop the messages with these ids. They only wait behind others."""
         for waiting in (*(held.messages for held in self.held.values()), self._behind or deque()):
-            others = [each for each in waiting if each[0].id not in messages]
+            others = [message for message in waiting if message[0].id not in messages]
             waiting.clear()
             waiting.extend(others)
 
     def give_back(self, messages: Container[bytes]) -> list[Message]:
-        """Let go of the messages with these ids, and of those that have waited only for them. Returns all these."""
-        found: list[Message] = []
+        """Remove and return the messages with these ids, and those that were waiting only for them."""
+        released: list[Message] = []
         for sender in [sender for sender, held in self.held.items() if held.messages[0][0].id in messages]:
-            found += self.held.pop(sender).messages
-        self._due = sorted(each for each in self._due if each[1] in self.held)
-        found += [each for each in self if each[0].id in messages]
+            released += self.held.pop(sender).messages
+        self._due = sorted(entry for entry in self._due if entry[1] in self.held)
+        released += [message for message in self if message[0].id in messages]
         self.discard(messages)
         if self._behind and not self.held:
-            found += self._behind
+            released += self._behind
             self._behind.clear()
-        return found
+        return released
 
     def keep_order(self, mailbox: deque[Message], now: int) -> None:
         """Put the next message to handle at the head of the mailbox, if there is one.
@@ -120,8 +126,10 @@ class Retries:
         sender still has one waiting here joins the queue behind it.
         """
         if mailbox and mailbox[0][0].commits:
-            return  # no message comes between two turns of one
-        due, held, behind = self._due, self.held, self._behind
+            return  # nothing may run between two turns of the same message
+        due = self._due
+        held = self.held
+        behind = self._behind
         if behind and due[0][0] <= now:
             mailbox.extendleft(reversed(behind))
             behind.clear()
@@ -140,6 +148,6 @@ def as_timer(message: Message) -> Message:
 
 
 def _is_timer(message: Message) -> bool:
-    """Of two messages of an agent to itself that have both failed, one is a timer: otherwise it would not have been tried."""
+    """Whether to treat a message as a timer. After a restore, any failed message to the agent itself may be one."""
     envelope = message[0]
     return type(message) is Fired or (envelope.source == envelope.target and envelope.attempts > 0)

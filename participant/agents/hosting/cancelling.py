@@ -1,14 +1,15 @@
-"""Orders to cancel, and the marks that they leave at an agent. Pure.
+"""Applies cancellation requests to an agent's messages. No I/O.
 
 Rules:
-    * An order names messages by their ids. "The running turn" is looked up once, before the order is logged. So an order
-      that enters again after a rollback hits no later turn.
-    * An order is a signal, so it waits for no turn. It leaves a *mark* in the journal of each message, which cuts save.
-    * A marked message is handled to its end only if its handler has seen the cancellation. Commits that it had made
-      before the order are made again after a rollback.
-    * A commit after the handler has seen the cancellation says that it has *tidied up*, and the mark records that. The
-      handler would tidy up once more if it started from its top. So it does not run again, unless it has begun more since.
-    * After a rollback an order may come before its message. Its mark then waits for the message.
+    * A request names messages by id. "The running turn" is resolved once, before the request is logged, so a request
+      that is redelivered after a rollback cannot hit a later turn.
+    * A request is a signal: it takes effect without waiting for a turn. It leaves a *mark* in each message's journal,
+      which snapshots save.
+    * A marked message runs to completion only if its handler has seen the cancellation. Commits that it made before
+      the request are repeated after a rollback.
+    * A commit after the handler has seen the cancellation means that it has *cleaned up*, and the mark records that.
+      A restarted handler would clean up twice, so it does not run again unless it has started more work since.
+    * After a rollback, a request may arrive before its message. Its mark then waits for the message.
 """
 
 from __future__ import annotations
@@ -36,10 +37,10 @@ WhenBusy: TypeAlias = Literal["wait", "cancel", "refuse"]
 """What a new input does if its agent has other work."""
 
 Named: TypeAlias = tuple[bytes, int]
-"""A message in an order: its id, and how often it is known to have committed."""
+"""A message to cancel: its id, and how many times it is known to have committed."""
 
 MARK: Final[Position] = (CANCEL, "order", 0, b"")
-"""The position of the mark in a journal, and of the cancellation in a trail."""
+"""The position of the mark in a journal, and of the cancellation in a replay history."""
 
 _ORDERED: Final = "ordered"
 _TIDIED_UP: Final = "tidied up"
@@ -52,17 +53,17 @@ def check_when_busy(when_busy: object) -> None:
         raise ValueError(f"when_busy is {when_busy!r:.60}; it must be wait, cancel or refuse")
 
 
-def take_order(host: AgentHost, order: Envelope) -> None:
-    """Mark the messages that an order names. A mark says in ``shown`` who has given the order."""
-    here = {message.id: message for message, _ in host.unhandled()}
-    by = dict(order.headers).get(ORDERED_BY, "") if order.source == OUTSIDE else order.source
-    for identity, commits in _decode_order(order.body):
-        message = here.get(identity)
-        # An agent's order comes behind its request. So a request that is not here has been answered.
-        if message is not None or order.source == OUTSIDE:
+def take_order(host: AgentHost, request: Envelope) -> None:
+    """Mark the messages that a cancellation request names. The mark's ``shown`` field holds the requester."""
+    pending = {message.id: message for message, _ in host.unhandled()}
+    requester = dict(request.headers).get(ORDERED_BY, "") if request.source == OUTSIDE else request.source
+    for identity, commits in _decode_order(request.body):
+        message = pending.get(identity)
+        # An agent's cancellation arrives after its call, so a call that is no longer pending has been answered.
+        if message is not None or request.source == OUTSIDE:
             turn = identity if message is None else message.turn_id
-            put_mark(host, turn, new_mark(turn, commits, by))
-    turns = {message.turn_id for message in here.values()}
+            put_mark(host, turn, new_mark(turn, commits, requester))
+    turns = {message.turn_id for message in pending.values()}
     early = [turn for turn, journal in host.journals.items() if turn not in turns and MARK in journal]
     for turn in early[:-EARLY_CANCELS_MAX]:
         del host.journals[turn]
@@ -70,18 +71,18 @@ def take_order(host: AgentHost, order: Envelope) -> None:
 
 
 def new_mark(turn: bytes, commits: int, by: str) -> FinishedStep:
-    """The mark of a message that is known to have committed so often."""
+    """Create the mark for a message that is known to have committed `commits` times."""
     return FinishedStep(turn, CANCEL, MARK[1], 0, "done", msgspec.msgpack.encode(commits), _ORDERED, b"", by)
 
 
 def put_mark(host: AgentHost, turn: bytes, mark: FinishedStep | None) -> None:
-    """Write a mark into the journal of a turn. At a commit, the next turn gets that of the one before."""
+    """Write a mark into a turn's journal, unless it has one. At a commit, the next turn inherits the mark."""
     if mark is not None:
         host.journals.setdefault(turn, {}).setdefault(MARK, msgspec.structs.replace(mark, message_id=turn))
 
 
 def tidied_mark(turn: bytes) -> FinishedStep:
-    """The mark of a message whose handler has tidied up, with the commit that ends this turn."""
+    """Create the mark for a message whose handler cleaned up in the commit that ends this turn."""
     return FinishedStep(turn, CANCEL, MARK[1], 0, "done", msgspec.msgpack.encode(0), _TIDIED_UP, b"", "")
 
 
@@ -89,44 +90,46 @@ def has_tidied_up(host: AgentHost, message: Envelope) -> bool:
     """Whether the handler of a marked message has committed since it saw the cancellation."""
     mark = mark_of(host, message)
     if mark is not None and not mark.reason:
-        # A release that did not record it has made this mark. There, a commit after the order waited for the cancellation.
+        # Older releases did not record cleanup. In them, any commit after the request followed the cancellation.
         return message.commits > msgspec.msgpack.decode(mark.result, type=int)
     return mark is not None and mark.reason == _TIDIED_UP
 
 
 def mark_of(host: AgentHost, message: Envelope) -> FinishedStep | None:
-    """None: no order has named this message, or it is an undo, which other agents may have followed already."""
+    """The message's cancellation mark, if any. An undo cannot be cancelled: other agents may have followed it."""
     mark = host.journals.get(message.turn_id, {}).get(MARK) if host.journals else None
     return None if mark is None or message.type.startswith(UNDO_PREFIX) else mark
 
 
 def why_left_out(message: Envelope) -> str:
-    """Which restore has left an input out (`participant.logs.later_input`), in words; "": none has."""
+    """Describe the restore that skipped this input (`participant.logs.later_input`), or return "" if none did."""
     return message.headers[0][1] if message.headers and message.headers[0][0] == LEFT_OUT else ""
 
 
 def is_due(host: AgentHost, message: Envelope) -> bool:
-    """Whether a message is marked, and has made the commits again that it had made before the order."""
+    """Whether a message is marked, and has repeated all the commits that it made before the request."""
     mark = mark_of(host, message)
     return mark is not None and message.commits >= msgspec.msgpack.decode(mark.result, type=int)
 
 
 def later_turns(host: AgentHost, message: Envelope) -> Iterator[bytes]:
-    """Ids of the turns to which a message may have come before a rollback, beyond those that its order knew of."""
+    """Ids of later turns that the message may have reached before a rollback, unknown to the cancellation request."""
     for more in range(1, CANCEL_COMMITS_MAX + 1) if host.undone is not None else ():
         yield msgspec.structs.replace(message, commits=message.commits + more).turn_id
 
 
 def work_of(host: AgentHost | None, coming: Iterable[Envelope] = (), asleep: Iterable[Envelope] = ()) -> list[Envelope]:
-    """The messages that an order may name, that of the current turn first.
+    """The messages that can be cancelled, starting with that of the current turn.
 
-    `coming` are inputs that wait for the disk, and `asleep` is the mailbox of a turn that is not in memory.
+    `coming` are inputs that are not yet durable, and `asleep` is the mailbox of a turn that was evicted from memory.
     """
-    found = [] if host is None else [message for message, _ in host.unhandled()]
+    pending = [] if host is None else [message for message, _ in host.unhandled()]
     if host is not None and host.parked is not None:
-        found.sort(key=lambda message: message.id != host.mailbox[0][0].id)
+        pending.sort(key=lambda message: message.id != host.mailbox[0][0].id)
     return [
-        each for each in (*asleep, *found, *coming) if not each.type.startswith(RESERVED_PREFIX) and not is_tick(each)
+        message
+        for message in (*asleep, *pending, *coming)
+        if not message.type.startswith(RESERVED_PREFIX) and not is_tick(message)
     ]
 
 

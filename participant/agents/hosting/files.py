@@ -1,4 +1,7 @@
-"""What a host knows of its agent's workspaces, and what a cut takes of them. Pure: `manager` does all that touches a disk."""
+"""Tracks an agent's workspaces (folders that are part of its state), and what a snapshot must save of them.
+
+A *tree* is one saved version of a workspace, named by its digest. No I/O: the `WorkspaceManager` does all disk access.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ T = TypeVar("T")
 
 
 class FileResult(NamedTuple):
-    """What an undo, a redo or a copy has made of the workspaces."""
+    """The tree of each workspace before and after an undo, redo or copy."""
 
     before: dict[str, str]
     after: dict[str, str]
@@ -79,17 +82,17 @@ class WorkspaceManager(Protocol):
 
 
 class Wanted(msgspec.Struct, frozen=True):
-    """What an epoch is to hold."""
+    """The workspace content that an epoch must contain."""
 
     fields: tuple[str, ...] | None
     """The workspaces; None if the code here does not know them."""
     trees: dict[str, str]
     others: frozenset[str]
-    """Further trees, as far as their blobs are at hand."""
+    """Additional trees to keep, if their blobs are available."""
     messages: frozenset[bytes]
-    """Their turns may run again or be undone, and need what their steps have changed."""
+    """Messages whose turns may be replayed or undone, and so need their steps' file changes."""
     writes: int
-    """Differs after each write to the log."""
+    """A counter that changes with each write to the log."""
 
 
 class FilesAtCut(msgspec.Struct, eq=False):
@@ -99,7 +102,7 @@ class FilesAtCut(msgspec.Struct, eq=False):
     loads: int
     wanted: Wanted
     record: Files
-    """That of the last epoch, marked `Files.behind`, until the new blobs are in the store."""
+    """The previous epoch's record, marked `Files.behind`, until the new blobs are in the store."""
 
 
 class AgentFiles:
@@ -112,29 +115,31 @@ class AgentFiles:
         self.host = host
         self.cells = {name: cell for name, cell in host.state.cells.items() if isinstance(cell, WorkspaceCell)}
         self.at_start: dict[str, str] = {}
-        """The trees that the newest run of a handler has found, with what people have changed."""
+        """The trees at the start of the latest handler run, including external edits."""
         self.change_sets: dict[str, list[tuple[str, str]]] = {}
         """What the turn that is about to commit has changed."""
         self.for_undo: Callable[[], tuple[Iterable[str], Iterable[bytes]]] = lambda: ((), ())
         """Gives the trees that can be undone or redone, and the messages among them that have not committed."""
         self.stored = Files()
-        """As the last committed epoch has them, or the one that was loaded."""
+        """The workspace record of the epoch that was last committed or loaded."""
         self.committed: FilesAtCut | None = None
         self.loads = self.writes = 0
 
     def load(self, stored: Files | None) -> None:
-        """The agent's state was loaded."""
-        self.stored, self.committed = stored or Files(), None
+        """Reset the tracking after the agent's state was loaded."""
+        self.stored = stored or Files()
+        self.committed = None
         self.loads += 1
 
     def freeze(self) -> FilesAtCut:
-        """Take the cut."""
+        """Capture the workspaces for a snapshot."""
         host = self.host
         undo_trees, uncommitted = self.for_undo()
         others = {*undo_trees}
         if host.migrating:  # the old fields are in that turn's message
-            others.update(each.decode() for each in re.findall(rb"b3:[0-9a-f]{64}", host.mailbox[0][0].body))
-        messages = [*(each.id for each, _ in host.unhandled()), *(each.message.id for each in host.letters.all())]
+            others.update(digest.decode() for digest in re.findall(rb"b3:[0-9a-f]{64}", host.mailbox[0][0].body))
+        messages = [message.id for message, _ in host.unhandled()]
+        messages += [letter.message.id for letter in host.letters.all()]
         if any(cast("WorkspaceField", cell.spec).shared for cell in self.cells.values()):
             messages += uncommitted
         trees = {name: cell.committed for name, cell in self.cells.items() if cell.committed}

@@ -1,4 +1,7 @@
-"""One agent in its participant: mailbox, timers, and one turn at a time. Pure: the driver runs what `Turn.start` returns.
+"""Hosts one agent in a participant: its mailbox, its timers, and one turn at a time.
+
+No I/O: the driver (the runtime around the host) awaits what `Turn.start` returns. An *instant* is a time on the
+driver's clock, in nanoseconds.
 
 How a driver uses it::
 
@@ -14,8 +17,8 @@ How a driver uses it::
 
 The message of a running turn stays at the head of the mailbox until the turn commits. So a cut during the turn records
 it as the next message to handle. A message that failed stays there, too, until its next attempt, and all others wait
-behind it. If the failure policy keeps only the order of each sender, it steps aside instead, with the later ones of its
-sender (`retries`). So does a timer, which holds up no other timer.
+behind it. If the failure policy orders messages only per sender, it moves to `retries` instead, along with later
+messages from its sender. So does a failed timer, which blocks no other timer.
 """
 
 from __future__ import annotations
@@ -106,7 +109,7 @@ def decode_envelope(data: bytes) -> Envelope:
     """Decode an envelope.
 
     Raises:
-        UndecodableMessage: The data is no envelope.
+        UndecodableMessage: The data is not a valid envelope.
     """
     try:
         return _decode_envelope(data)
@@ -131,7 +134,7 @@ class WaitingQuestion:
     at: int
     """Instant at which it was asked."""
     unsure: bool = False
-    """It comes from a cut, and the effect ledger has not said yet whether it was answered since."""
+    """It was restored from a snapshot, and the effect ledger has not yet confirmed that it is still unanswered."""
     asked_at: int = 0
     """`at` by the wall clock, as the effect ledger has it; 0: not known."""
 
@@ -145,7 +148,7 @@ class AgentHost:
         clock: Counts the participant's cuts. All its hosts share it.
 
     Raises:
-        Unsavable: First values of saved fields cannot be saved.
+        Unsavable: The initial value of a field cannot be saved.
         LocalProtocolError: The agent already has a host.
     """
 
@@ -211,20 +214,20 @@ class AgentHost:
         self.agent = agent
         self.id: AgentId = agent.id
         self.on_demand = False
-        """It is placed by its shard, and not by its name."""
+        """The agent was created by its first message, and is placed by shard rather than by name."""
         self.stored: AgentSnapshot | None = None
         """Set while it wakes: its state is still in the store (`participant.snapshots.sleepers`)."""
         self.away: SleepingTurn | None = None
-        """Set while the turn of the message at the head is put away. No turn begins meanwhile."""
+        """Set while the turn of the message at the head is suspended. No turn starts meanwhile."""
         self.slept_in: SleepingTurn | None = None
         """The last value of `away`. It describes the open questions until their turn has asked them again."""
         self.forgotten = False
-        """It only holds outputs (`participant.agents.persistence.forgetting`)."""
+        """The agent was deleted, and the host only holds its outputs (`participant.agents.persistence.forgetting`)."""
         self.state = agent._cc_state  # noqa: SLF001 - the agent's state is ours
         self.state.adopt(clock)
         self.state.known_defaults = registry.state_defaults
         self.state_is_logged = False
-        """A replay of the log of turns finds this state without this code (`participant.agents.persistence.logged_state`)."""
+        """Log replay can rebuild this state without this code (`participant.agents.persistence.logged_state`)."""
         self.unmigrated: OldState | None = None
         """Only during a replay: its saved state, if that has another version than its class."""
         self.may_carry = isinstance(agent, MissingKind)
@@ -242,13 +245,13 @@ class AgentHost:
         """Stopped by its failure policy."""
         self.stop_cause: StopCause | None = None
         self.letters = Letters()
-        """Its dead letters. The driver adds them, since it knows the time of day (`participant.agents.failures.dead_letters`)."""
+        """The dead letters. The driver adds them, because it has the wall clock."""
         self.wait_until = 0
         """Instant before which no turn begins: the message at the head has failed, and all others wait behind it."""
         self.failure: RetryAfter | None = None
         """How the message failed for which `wait_until` is set."""
         self.retries = Retries()
-        """Messages that have stepped aside until their next attempt, while others go on."""
+        """Failed messages that wait outside the mailbox for their next attempt."""
         self.turns = 0
         """Committed turns."""
         self.registry = registry
@@ -261,16 +264,15 @@ class AgentHost:
         it."""
         self.id_bytes = self.id.encode()
         self.unheard: dict[str, None] = {}
-        """Names of effect ledgers that may know of steps of this agent, and that cannot be asked here
-        (`effects.reach`)."""
+        """Names of unreachable effect ledgers that may have records of this agent's steps (`effects.reach`)."""
         self.undone: UndoneEffects | None = None
-        """Steps that the agent did in turns that were undone, and has not come to again; None: there are none."""
+        """Steps from rolled-back turns that the agent has not reached again, if any."""
         self.outputs: dict[int, Output] = {}
         """Outputs that may not have reached their sink yet, by the number that the outbox gave them, ascending."""
         self.sinks: Container[str] = ()
         """Names of the participant's sinks."""
         self.emits_refused = ""
-        """Why nothing can be emitted now; "": it can."""
+        """The reason why outputs are currently refused, or "" if they are accepted."""
         self.steps: Steps | None = None
         """Makes the steps of turns; the participant sets it."""
         self.caller: Caller | None = None
@@ -284,7 +286,7 @@ class AgentHost:
         self.held: Hold | None = None
         """The message that was last held for another version of the code. It counts while it is at the head."""
         self.asked = "", 0
-        """Token of the step for which a turn was parked last, and how often in a row its resolver has raised."""
+        """The id of the step on which a turn was last parked, and how many times in a row its resolver has raised."""
         self.journals: dict[bytes, dict[Position, FinishedStep]] = {}
         """By message id: finished steps of messages whose turn has not committed, in the order in which they ended."""
         self.questions: dict[str, WaitingQuestion] = {}
@@ -294,11 +296,11 @@ class AgentHost:
         self.check_target: Callable[[AgentId, AgentId, object], bool] | None = None
         """See `ContextHost.check_target`; the participant sets it."""
         self.past = 0
-        """See `participant.agents.replay.history.past_after`."""
-        self.may_step = any(each.may_await or each.blocking for each in agent.__cleancut_handlers__.values())
-        """Only then `past` is kept."""
+        """A digest of the messages that have used the state (`participant.agents.replay.history.past_after`)."""
+        self.may_step = any(entry.may_await or entry.blocking for entry in agent.__cleancut_handlers__.values())
+        """Whether any handler can take steps. `past` is maintained only if so."""
         self.fixtures: Fixtures | None = None
-        """Noted before its first message, if it may take steps."""
+        """The objects that the agent held before its first message, used to compare steps. Set only if `may_step`."""
         self.files: AgentFiles | None = None
         """None: it has no workspace."""
         if hasattr(agent, "__cleancut_files__") or self.lacks_code:
@@ -308,7 +310,8 @@ class AgentHost:
         if agent.__cleancut_undo__:
             from participant.agents.undo import keeper
 
-            self.undo, self.may_step = keeper.Keeper(self), True
+            self.undo = keeper.Keeper(self)
+            self.may_step = True
         self._timer_ordinal = 0
         self._dispatch: dict[tuple[str, int], tuple[Callable[..., Any], Handler]] = dict(
             _hooks(type(agent).on_start, type(agent).on_restored)
@@ -319,18 +322,20 @@ class AgentHost:
 
     def _handle(self, registered: MessageType, entry: Handler) -> None:
         if entry.blocking:
-            entry, self.hasher = _thread_handler(self, entry), blake3()
+            entry = _thread_handler(self, entry)
+            self.hasher = blake3()
         for name in (registered.name, *registered.old_names):
             self._dispatch[name, registered.version] = (registered.schema.read, entry)
 
     def _first_of_type(self, envelope: Envelope) -> tuple[Callable[[bytes], Any], Handler] | None:
         """Find decoder and handler for a subclass, or for a call. None: the agent has no handler."""
-        name, version = envelope.type, abs(envelope.version)
+        name = envelope.type
+        version = abs(envelope.version)
         if name.startswith(UNDO_PREFIX):
             from participant.agents.undo.handlers import handler_of
 
-            if (order := handler_of(name)) is not None:
-                self._dispatch[name, 1] = order
+            if (undo_entry := handler_of(name)) is not None:
+                self._dispatch[name, 1] = undo_entry
         if (name, version) not in self._dispatch and not self._handles_base_of(name, version):
             return None
         if envelope.is_call:
@@ -361,8 +366,8 @@ class AgentHost:
 
         Args:
             cluster: The cluster's identity.
-            session: The session in which the agent begins. Message ids depend on it. An agent may begin anew while
-                others go on. With its former ids, they would take its new messages for repeated ones.
+            session: The session in which the agent starts. Message ids depend on it: an agent may restart from scratch
+                while others continue, and with its former ids they would drop its new messages as duplicates.
         """
         self.state_is_logged = False
         text = f"{START_TYPE}\0{cluster}\0{self.lineage}\0{session}"
@@ -373,11 +378,11 @@ class AgentHost:
     def come_back(
         self, cluster: ClusterIdentity, what: Restoration, flying: Iterable[tuple[Envelope, bytes]], *, number: int = 0
     ) -> None:
-        """Finish a restore after `load`: add messages in flight behind the mailbox, and have `on_restored` called first.
+        """Finish a restore after `load`: append the in-flight messages, and schedule `on_restored` first.
 
         Args:
             cluster: The cluster's identity.
-            what: What the agent is told.
+            what: The argument for `on_restored`.
             flying: Messages that were in flight to the agent, each channel in its order.
             number: See `restored_message`.
         """
@@ -407,7 +412,7 @@ class AgentHost:
         if not self.on_demand:
             return "the program has declared it by its name; only agents of hosts=[...] can be"
         if self.mailbox[0][0].type == START_TYPE:
-            return "its first message would begin it again for ever; call ctx.forget() in a handler, not in on_start"
+            return "its first message would recreate it endlessly; call ctx.forget() in a handler, not in on_start"
         return ""
 
     def descend(self, lineage: str) -> None:
@@ -416,12 +421,12 @@ class AgentHost:
         self.id_bytes = lineage.encode()
 
     def has_done(self, ledgers: Iterable[str]) -> None:
-        """Note effect ledgers that may know of steps of this agent, and that cannot be asked here."""
+        """Record unreachable effect ledgers that may have records of this agent's steps."""
         self.unheard = added(self.unheard, ledgers)
         self.touch()
 
     def touch(self) -> None:
-        """Have the next cut look at this agent. The scheduler does that for each agent that gets a message."""
+        """Mark this agent as dirty for the next snapshot. The scheduler does so for each agent that gets a message."""
         self.state.clock.touched[self.id] = None
 
     def deliver(self, envelope: Envelope, data: bytes) -> None:
@@ -466,9 +471,9 @@ class AgentHost:
         """All messages that are here, that of a running turn first. Each sender's are in their order."""
         if not self.retries:
             return self.mailbox
-        found = list(self.mailbox)
-        running = 1 if self.turn is not None or (found and found[0][0].commits) else 0
-        return [*found[:running], *self.retries, *found[running:]]
+        queued = list(self.mailbox)
+        running = 1 if self.turn is not None or (queued and queued[0][0].commits) else 0
+        return [*queued[:running], *self.retries, *queued[running:]]
 
     def retrying(self) -> Iterator[Retrying]:
         """Messages that wait for their next attempt, because their handler or the resolver of a step raised."""
@@ -488,7 +493,7 @@ class AgentHost:
     def hold(self, failure: RetryAfter) -> None:
         """Let the message at the head wait for its next attempt, with the messages that must not overtake it."""
         in_order = self._keeps_order
-        # `on_start` and `on_restored` come before all other messages, and none comes between two turns of one.
+        # `on_start` and `on_restored` precede all other messages, and nothing may run between two turns of one message.
         if self.must_succeed or self.mailbox[0][0].commits or (in_order and type(self.mailbox[0]) is not Fired):
             self.wait_until = failure.at
             self.failure = failure
@@ -501,14 +506,14 @@ class AgentHost:
         return not isinstance(policy, Retry) or policy.order == "agent"
 
     def retry_now(self, error: type[Exception]) -> None:
-        """End the pauses of the messages that have failed with this kind of error, since its cause is gone."""
+        """End the backoff of the messages that failed with this type of error, because its cause is gone."""
         reason = f"{error.__name__}:"
         if self.failure is not None and self.failure.reason.startswith(reason):
             self.wait_until = 0
         self.retries.end_pauses(reason)
 
     def ask_again(self, now: int) -> None:
-        """If a turn was put away, or parked because its resolver raised, let it run again when its time has come."""
+        """Let a turn that was suspended, or parked because its resolver raised, run again once it is due."""
         if self.away is not None and self.away.until is not None and self.away.until <= now:
             self.away = None
         if self.parked is not None and 0 < self.parked.again_at <= now:
@@ -556,7 +561,8 @@ class AgentHost:
         self.state.begin()
         context = Context(self, envelope.id, envelope.source, envelope.attempts + 1, envelope.taken_in, envelope)
         if envelope.commits:
-            context.turn_id, context.committed = envelope.turn_id, envelope.commits
+            context.turn_id = envelope.turn_id
+            context.committed = envelope.commits
         if envelope.headers and (RETRY_OF, envelope.turn_id.hex()) in envelope.headers:
             from participant.agents.calls import retry_point
 
@@ -594,14 +600,14 @@ class AgentHost:
             state_version: Version of these fields. Older ones go through the class's migrations. None: the class's own
                 version.
             mailbox: Encoded envelopes, the next to handle first.
-            timers: Of each timer the nanoseconds that were left at the cut, and the encoded envelope.
-            outputs: Outputs that waited at the cut, in order. The caller also gives them to the participant's outbox,
-                which numbers them anew.
+            timers: For each timer, the nanoseconds that were left at the cut, and the encoded envelope.
+            outputs: Outputs that were pending at the cut, in order. The caller also gives them to the participant's
+                outbox, which renumbers them.
             journal: Finished steps of messages that were not handled yet.
-            questions: Open questions of these messages. They go on with the time that was left.
-            unsure: They may have been answered since the cut, so they are not listed until the ledger has told.
+            questions: Open questions of these messages. They resume with the time that was left.
+            unsure: The questions may have been answered since the cut, so hide them until the effect ledger is read.
             dead: The agent had been stopped by its failure policy.
-            stop_cause: Why.
+            stop_cause: Why it was stopped.
             letters: Its dead letters, oldest first.
             replies: Its answers to calls from outside, oldest first.
             files: Its workspaces.
@@ -611,7 +617,7 @@ class AgentHost:
             migrate: False: fields of another version wait in `unmigrated`, since logged turns come first.
 
         Raises:
-            RecoveryError: A field does not fit this agent's class. Nothing of that field was taken over.
+            RecoveryError: A field is incompatible with this agent's class. No part of that field was loaded.
         """
         assert self.turn is None, "restored between turns"
         self.mailbox = deque((decode_envelope(data), data) for data in mailbox)
@@ -623,7 +629,8 @@ class AgentHost:
             self._take_or_carry(fields, version, allowed)
         else:
             self.unmigrated = OldState(version, dict(fields))
-        self.timers, self.timer_keys = [], None
+        self.timers = []
+        self.timer_keys = None
         for envelope, _ in self.mailbox:
             timing.note_fired(self, envelope)
         for left, data in timers:
@@ -666,7 +673,7 @@ class AgentHost:
 
     @property
     def may_carry_own_version(self) -> bool:
-        """Whether it may be carried although the version fits. Refusing an agent on demand would refuse whole shards."""
+        """Whether state of the class's own version may be carried. Refusing an on-demand agent refuses whole shards."""
         return self.may_carry and self.on_demand
 
     def carry_loaded_state(self, problem: str) -> None:
@@ -722,7 +729,7 @@ class AgentHost:
 
     @property
     def may_have_slept(self) -> bool:
-        """Whether its open turn may have been put away before, perhaps by another process or by older code."""
+        """Whether its open turn may have been suspended before, perhaps by another process or by older code."""
         return self.on_demand and (self.agent.__cleancut_sleeps__ or self.slept_in is not None)
 
     @property
@@ -797,7 +804,7 @@ class AgentHost:
             del self.questions[token]
 
     def refuse(self, reason: str, attempts: int, now: int) -> DeadLettered | Stopped:
-        """Give up the message at the head without a turn. An agent stops if it must not go on without that message."""
+        """Dead-letter the message at the head without a turn, or stop the agent if it must not skip that message."""
         envelope, data = self.mailbox[0]
         policy = self.agent.failure
         if self.beginning or isinstance(policy.then if isinstance(policy, Retry) else policy, Stop):
@@ -825,7 +832,7 @@ def _no_message(_body: bytes) -> None:
 
 
 def _thread_handler(host: AgentHost, entry: Handler) -> Handler:
-    """A blocking handler in the shape of one that awaits."""
+    """Wrap a blocking handler as an async handler that runs it in a thread."""
 
     async def run(agent: Agent, ctx: Context, message: object) -> object:
         assert host.in_thread is not None, "blocking handlers need a scheduler"
@@ -848,7 +855,7 @@ def _hooks(
 
 
 def _hook(name: str, method: Callable[..., Any], call: Callable[..., Any]) -> Handler:
-    """A hook in the shape of a handler. Its turn also gives the agent the schedules of its class."""
+    """Wrap `on_start` or `on_restored` as a handler. Its turn also applies the schedules that the class declares."""
 
     def run(agent: Agent, ctx: Context, message: object) -> object:
         host = cast("AgentHost", ctx.host)

@@ -1,6 +1,6 @@
-"""Calls a program's blocking code in its thread: inside of `Hook.in_thread`, and with Django's connections renewed.
+"""Wraps the application's blocking code in its thread: applies `Hook.in_thread` and refreshes Django's connections.
 
-Django keeps a connection for each thread, and renews it only around requests. Without this, one restart of the database
+Django keeps one connection per thread, and refreshes it only around requests. Without this, one database restart
 would make all later steps fail. Django is never imported here.
 """
 
@@ -32,7 +32,8 @@ _check: Future[None] | None = None
 
 def call_hooked(kind: Work, step: str, function: Callable[..., Any], /, *arguments: object, **keywords: object) -> Any:  # noqa: ANN401 - the function's own
     """Call this in the thread, with the context variables of the turn or read. `step` is "" for a handler."""
-    hooks, work = THREAD_HOOKS.get(), partial(function, *arguments, **keywords)
+    hooks = THREAD_HOOKS.get()
+    work = partial(function, *arguments, **keywords)
     renew()
     try:
         return work() if hooks is None else hooks(kind, step, work)
@@ -41,7 +42,7 @@ def call_hooked(kind: Work, step: str, function: Callable[..., Any], /, *argumen
 
 
 def renew(*, thread_ends: bool = False) -> None:
-    """Close the connections of this thread that are broken or older than ``CONN_MAX_AGE``, as Django does for a request."""
+    """Close this thread's connections that are broken or older than ``CONN_MAX_AGE``, as Django does per request."""
     for connection in _connections():
         with _logging_errors(connection):
             (connection.close if thread_ends else connection.close_if_unusable_or_obsolete)()
@@ -50,7 +51,7 @@ def renew(*, thread_ends: bool = False) -> None:
 def renew_for_async() -> None:
     """Have broken connections closed in the one thread in which Django's async methods run.
 
-    That thread works in order, so nobody has to wait for this, and a check that has not begun serves this caller, too.
+    That thread runs its jobs in order, so callers need not wait, and a check that is still queued can be shared.
     """
     global _check  # noqa: PLW0603 - there is one such thread in a process
     if "django.db" in sys.modules and (_check is None or _check.running() or _check.done()):
@@ -59,7 +60,7 @@ def renew_for_async() -> None:
 
 
 def _close_broken() -> None:
-    # Age is no reason here. All async code shares these connections, and some of it may be reading from a cursor.
+    # Do not close by age: all async code shares these connections, and some of it may be reading from a cursor.
     for connection in _connections():
         with _logging_errors(connection):
             if connection.connection is not None and not connection.in_atomic_block and not connection.is_usable():

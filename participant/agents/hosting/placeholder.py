@@ -1,4 +1,7 @@
-"""Takes the place of an agent on demand whose ``__init__`` has raised. Anybody can name such an agent, so that must not end its host."""
+"""A placeholder for an on-demand agent whose ``__init__`` raised.
+
+Any sender can cause such an agent to be created, so the error must not stop the participant.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ if TYPE_CHECKING:
     from participant.agents.context import Context
 
 NO_STATE: Final = 0
-"""The state version in epochs and logs of an agent that could not be made."""
+"""The state version that epochs and logs record for an agent that could not be created."""
 
 
 class Unmade(Agent):
@@ -25,7 +28,7 @@ class Unmade(Agent):
     async def on_start(self, ctx: Context) -> None:
         """Fail with the reason."""
         del ctx
-        raise RecoveryError(f"{self.why}. Its messages wait until a new process can make it")
+        raise RecoveryError(f"{self.why}. Its messages wait until a new process can create it")
 
 
 Unmade.state_version = NO_STATE  # users' classes cannot have it

@@ -1,7 +1,7 @@
-"""Read-only handlers: each runs on a stand-in for its agent, which has the state of the last commit.
+"""Runs read-only handlers on a proxy of the agent that has the state of the last commit.
 
-The stand-in is of the agent's class, and shares its attributes that are not saved. So the agent's own methods work on it,
-and a turn of the agent may run or wait meanwhile.
+The proxy is an instance of the agent's class, and shares its unsaved attributes. So the agent's own methods work on
+it, and a turn of the agent may run or wait meanwhile.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 
 class Asked(Protocol):
-    """What a read is told of its message. A `Context` has that, too."""
+    """The message metadata that a read-only handler can see. `Context` implements this too."""
 
     source: Any
     origin: str
@@ -47,14 +47,18 @@ class Asked(Protocol):
 class ReadContext:
     """What a read-only handler gets as ``ctx``."""
 
-    # As `TURN_CONTEXT`, these keep code that has the agent itself from writing into its running turn.
-    closed, outlived = True, False
+    # Read through `TURN_CONTEXT`. They stop code that holds the real agent from writing into its running turn.
+    closed = True
+    outlived = False
 
     def __init__(self, reader: str, agent: str, asked: Asked) -> None:
         self._reader = reader
-        self.self_id, self.source, self.now = agent, asked.source, asked.now
+        self.self_id = agent
+        self.source = asked.source
+        self.now = asked.now
         self.message_id = PrintedId(asked.message_id)
-        self.origin, self.headers = asked.origin, asked.headers
+        self.origin = asked.origin
+        self.headers = asked.headers
 
     def __getattr__(self, name: str) -> NoReturn:
         if name.startswith("_") or not hasattr(Context, name):
@@ -66,13 +70,13 @@ class ReadContext:
 
 
 def reading(function: Callable[..., Any], *, waits: bool, blocking: bool) -> Callable[..., Any]:
-    """A handler that runs this one as a read. `waits`: it may await, so that turns commit meanwhile."""
+    """Wrap a handler to run on a proxy. `waits` means that it may await, so turns can commit while it runs."""
 
     @contextmanager
-    def standing_in(agent: Any, asked: Asked) -> Iterator[tuple[Any, ReadContext]]:  # noqa: ANN401 - an `Agent`
+    def on_proxy(agent: Any, request: Asked) -> Iterator[tuple[Any, ReadContext]]:  # noqa: ANN401 - an `Agent`
         reader = f"{type(agent).__name__}.{function.__name__}"
         state = CommittedState(agent._cc_state, reader, lasting=waits or blocking)  # noqa: SLF001 - the agent's state is ours
-        context = ReadContext(reader, agent.id, asked)
+        context = ReadContext(reader, agent.id, request)
         before = TURN_CONTEXT.set(context)
         try:
             yield _stand_in(agent, state), context
@@ -82,8 +86,8 @@ def reading(function: Callable[..., Any], *, waits: bool, blocking: bool) -> Cal
 
     @wraps(function, updated=())
     def at_once(agent: object, asked: Asked, message: object) -> object:
-        with standing_in(agent, asked) as given:
-            result = function(*given, message)
+        with on_proxy(agent, asked) as arguments:
+            result = function(*arguments, message)
         if inspect.iscoroutine(result):
             result.close()
             raise TypeError(f"{function.__qualname__} is read-only and returns a coroutine: make it an async def")
@@ -91,44 +95,44 @@ def reading(function: Callable[..., Any], *, waits: bool, blocking: bool) -> Cal
 
     @wraps(function, updated=())
     async def awaited(agent: object, asked: Asked, message: object) -> object:
-        with standing_in(agent, asked) as given:
+        with on_proxy(agent, asked) as arguments:
             if blocking:
-                return await to_thread(call_hooked, "read", "", function, *given, message)
+                return await to_thread(call_hooked, "read", "", function, *arguments, message)
             renew_for_async()
-            return await function(*given, message)
+            return await function(*arguments, message)
 
     return awaited if blocking or inspect.iscoroutinefunction(function) else at_once
 
 
 def _stand_in(agent: Any, state: CommittedState) -> Any:  # noqa: ANN401 - an `Agent`
-    made: Any = object.__new__(type(agent))
-    own = object.__getstate__(agent)
-    plain, slots = own if isinstance(own, tuple) else (own, {})
+    proxy: Any = object.__new__(type(agent))
+    attributes = object.__getstate__(agent)
+    plain, slots = attributes if isinstance(attributes, tuple) else (attributes, {})
     whole: WholeCell | None = agent._cc_cells.get("capture") if agent.__cleancut_captures__ else None  # noqa: SLF001 - ours
-    copies: dict[int, Any] = {id(agent): made}
+    copies: dict[int, Any] = {id(agent): proxy}
     for name, value in (plain | slots).items():
         if name == "_cc_cells":
-            object.__setattr__(made, name, state.cells)
+            object.__setattr__(proxy, name, state.cells)
         elif whole is None or name == "_cc_state":
-            object.__setattr__(made, name, value)
+            object.__setattr__(proxy, name, value)
         else:
-            _copy_attribute(made, name, value, copies)
+            _copy_attribute(proxy, name, value, copies)
     # A turn has captured the state at its start, and may have changed the attributes since.
     if whole is not None and whole.stored is not MISSING:
         if isinstance(whole.stored, Unsavable):
             raise whole.stored
-        made.restore(whole.form.load(whole.stored))
-    return made
+        proxy.restore(whole.form.load(whole.stored))
+    return proxy
 
 
-def _copy_attribute(made: object, name: str, value: object, copies: dict[int, Any]) -> None:
-    """An agent with `capture` has its state in attributes, and its `restore` may change these in place."""
-    trying = dict(copies)
+def _copy_attribute(proxy: object, name: str, value: object, copies: dict[int, Any]) -> None:
+    """Deep-copy an attribute, because the `restore` of an agent with `capture` may mutate it in place."""
+    memo = dict(copies)
     try:
-        object.__setattr__(made, name, copy.deepcopy(value, trying))
+        object.__setattr__(proxy, name, copy.deepcopy(value, memo))
     except Exception:  # noqa: BLE001 - any object
         # A lock or a connection is shared. What may hold state is left out, for `restore` to set.
         if not hasattr(value, "__dict__") and not isinstance(value, dict | list | set | tuple):
-            object.__setattr__(made, name, value)
+            object.__setattr__(proxy, name, value)
     else:
-        copies.update(trying)
+        copies.update(memo)

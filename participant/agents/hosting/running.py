@@ -1,4 +1,4 @@
-"""The running turn, for code below the handler: `current` gives its context, and `watched` looks after its state."""
+"""Access to the running turn from code that a handler calls."""
 
 from __future__ import annotations
 
@@ -20,21 +20,23 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 IN_THREAD: Final[ContextVar[BlockingContext | None]] = ContextVar("cleancut blocking turn", default=None)
-"""What the blocking handler has got in whose thread the code runs."""
+"""The context of the blocking handler that is running in this thread."""
 
 
 class _OnlyStreams:
     """What `current` gives to the function of a step that must not be repeated."""
 
     def __init__(self, context: Context, step: str) -> None:
-        self.stream, self.blocking, self._step = context.stream, self, step
+        self.stream = context.stream
+        self.blocking = self
+        self._step = step
 
     def __getattr__(self, name: str) -> NoReturn:
         if name.startswith("_"):
             raise AttributeError(name)
         raise LocalProtocolError(
-            f"current().{name} inside of step {self._step}: a finished step does not run again, so what it sent would be "
-            "lost after a crash; give the function what it needs as arguments"
+            f"current().{name} inside of step {self._step}: a finished step does not run again, so what it sent "
+            "would be lost after a crash; give the function what it needs as arguments"
         )
 
 
@@ -48,7 +50,7 @@ def current() -> Context:
     Raises:
         LocalProtocolError: No turn runs here, or the turn is over.
     """
-    # What a step that must not be repeated has left running goes on, without steps.
+    # Background tasks that a non-repeatable step left behind keep running, but cannot take steps.
     if (inner := INNER.get()) is not None and (not inner.closed or cast("Any", inner).repeats):
         inner.check_open()
         return inner
@@ -64,7 +66,7 @@ def current() -> Context:
 def watched(
     step: str, call: Callable[[], Coroutine[Any, Any, T]], arguments: Iterable[object]
 ) -> Coroutine[Any, Any, T]:
-    """A call of a step's function, with a warning if it changes the state of the running turn's agent."""
+    """Call a step's function, and warn if it changes the agent's state."""
     context = TURN_CONTEXT.get()
     if not isinstance(context, Context) or context.run is None:
         return call()

@@ -1,13 +1,14 @@
-"""One turn of an agent: it starts, and then commits or rolls back. Pure; `participant.agents.hosting.host` shows how a driver uses it.
+"""One turn of an agent: a transaction that starts, and then commits or rolls back. No I/O.
 
-`Context.commit` ends a turn and begins the next one for the same message, while the handler goes on.
+`participant.agents.hosting.host` shows how a driver uses it. `Context.commit` ends a turn and starts the next one for
+the same message, while the handler keeps running.
 
-Rules:
-    * The message stays at the head of its mailbox, and counts its commits (`Envelope.commits`). So cuts, the log and dead
+Rules for a message with several turns:
+    * It stays at the head of its mailbox, and counts its commits (`Envelope.commits`). So snapshots, the log and dead
       letters keep the count with the message.
-    * Each turn of a message has an id of its own (`Envelope.turn_id`). The ids of its messages, calls and outputs, and
-      the tokens of its steps, are made of that. So they never collide, and are the same whenever that turn runs.
-    * The next turn begins as it would if the handler started from its top: all that counts within a turn begins at 0.
+    * Each turn has its own id (`Envelope.turn_id`), from which the ids of its messages, calls, outputs and steps are
+      derived. So they never collide, and are the same whenever that turn runs.
+    * The next turn starts as it would if the handler were restarted: all per-turn counters are reset to 0.
 """
 
 from __future__ import annotations
@@ -80,7 +81,7 @@ class TurnResult(Plain, frozen=True):
 
 
 class _OnlySends(TurnResult, frozen=True):
-    """Has other defaults, since each argument costs time."""
+    """The common result. It has its own defaults, because each constructor argument costs time on the hot path."""
 
     timer_due: int | None = None
     epoch_requests: Sequence[str] = ()
@@ -100,13 +101,13 @@ class Turn(msgspec.Struct, eq=False):
     data: bytes
     context: Context
     failed_before: int = 0
-    """Attempts that count although a commit came after them (`participant.agents.hosting.turn`)."""
+    """Failed attempts that still count although a commit followed them (see `begin_next`)."""
     task: Any = None
     """The task in which the driver awaits the handler."""
     began: int = 0
     """Driver time."""
     unclassified_error: BaseException | None = None
-    """An adapter is about to reject the call for this error, which may pass (`participant.agents.calls.retry_point`)."""
+    """A possibly transient error for which an adapter will reject the call (`participant.agents.calls.retry_point`)."""
     stays_awake: bool = False
     """The turn must not sleep, because a replay would lose or repeat something that it does outside its steps."""
 
@@ -117,7 +118,7 @@ class Turn(msgspec.Struct, eq=False):
 
     @property
     def handler_name(self) -> str:
-        """Class and method, for people."""
+        """``Class.method``, for display."""
         return f"{type(self._host.agent).__name__}.{self._handler.name}"
 
     def start(self) -> Coroutine[Any, Any, None] | None:
@@ -150,7 +151,7 @@ class Turn(msgspec.Struct, eq=False):
 
         Args:
             now: Driver time, nanoseconds. Timers run from here.
-            so_far: The handler goes on (`participant.agents.hosting.turn`), and its message stays at the head.
+            so_far: This is a `Context.commit`: the handler continues, and its message stays at the head.
 
         Raises:
             Unsavable: A value was changed in place into something that cannot be saved.
@@ -160,11 +161,13 @@ class Turn(msgspec.Struct, eq=False):
         host = self._host
         assert host.turn is self, "a turn ends once"
         context = self.context
-        calls, state = context.calls, host.state
+        calls = context.calls
+        state = host.state
         if calls is None and not (so_far or state.logged or host.may_step or context.committed or context.timers):
-            # What follows below, without the rare cases.
+            # Fast path: the same as the code below, without the rare cases.
             state.commit()
-            context.closed, host.turn = True, None
+            context.closed = True
+            host.turn = None
             host.mailbox.popleft()
             if host.undone is not None:
                 host.undone.turn_over(context.turn_id)
@@ -175,16 +178,17 @@ class Turn(msgspec.Struct, eq=False):
         if calls is not None:
             run = context.run
             if run is not None and run.too_early:
-                raise LocalProtocolError(f"agent {host.id}: the handler has gone on after ctx.now() had cancelled it")
+                raise LocalProtocolError(f"agent {host.id}: the handler continued after ctx.now() had cancelled it")
             calls.check_over(host.id, run.given_up() if run is not None and calls.running else 0)
-        used = (host.may_step and bool(state.touched)) or so_far or context.committed
+        used_state = (host.may_step and bool(state.touched)) or so_far or context.committed
         # While a migration runs, the agent's state is still in that turn's message.
         logs_state = state.logged and not host.state_is_logged and not (so_far and host.migrating)
-        made_on = committed_state(host.agent) if logs_state else b""
+        base_state = committed_state(host.agent) if logs_state else b""
         if host.agent.__cleancut_retry_points__ and state.cells[UNDO_FIELD].data:
             from participant.agents.calls import retry_point
 
             retry_point.before_commit(state, self.envelope, context, keeps_undo=host.undo is not None)
+        # The undo record is part of the state, so it must be written before the state commits.
         if host.undo is not None:
             host.undo.commits(self)
         if so_far:
@@ -197,8 +201,8 @@ class Turn(msgspec.Struct, eq=False):
             if state.logged or host.history is not None:
                 steps = self.steps_for_log()
             host.end_calls(context, done=True)
-        # `on_restored` runs once more after each crash, which must not make the agent another one.
-        if used and not self.envelope.type.startswith(RESERVED_PREFIX):
+        # `on_restored` runs again after each crash, so it must not change the history digest.
+        if used_state and not self.envelope.type.startswith(RESERVED_PREFIX):
             host.past = past_after(host.past, self.envelope)
         if not so_far:
             host.turn = None
@@ -210,22 +214,26 @@ class Turn(msgspec.Struct, eq=False):
         if host.undo is not None:
             host.undo.committed(self)
         due = host.timers[0][0] if timers and host.timers else None
-        sends, requests, outputs = context.sends, context.epoch_requests, context.outputs
+        sends = context.sends
+        requests = context.epoch_requests
+        outputs = context.outputs
         if not state.logged:
             return TurnResult(sends, due, requests, outputs, timers, (), steps, 0, freed)
         host.state_is_logged |= logs_state
-        changes, version = state.changes, host.agent.state_version
+        changes = state.changes
+        version = host.agent.state_version
         return TurnResult(
-            sends, due, requests, outputs, timers, changes, steps, host.past, freed, version=version, state=made_on
+            sends, due, requests, outputs, timers, changes, steps, host.past, freed, version=version, state=base_state
         )
 
     def steps_for_log(self) -> tuple[FinishedStep, ...]:
         """See `TurnResult.steps`."""
-        message, run = self.context.turn_id, self.context.run
+        message = self.context.turn_id
+        run = self.context.run
         steps = tuple(step for step in self._host.journals.get(message, {}).values() if step.kind != TRAIL)
         if steps or run is None or not run.in_ledger:
             return steps
-        # By its steps the log knows that a turn has entries in the effect ledger, which a crash has not undone.
+        # Log a placeholder step, so that recovery knows that this turn's effect ledger entries were not rolled back.
         return (FinishedStep(message, TRAIL, "", 0, "done", b"", "", b"", ""),)
 
     def rollback(self, error: BaseException, now: int) -> FailureOutcome | Parked:
@@ -251,7 +259,8 @@ class Turn(msgspec.Struct, eq=False):
         self.context.closed = True
         host.turn = None
         if calls is not None:
-            calls.failed, calls.timed_out = True, _took_too_long(error)
+            calls.failed = True
+            calls.timed_out = _took_too_long(error)
         parking = calls.parking if calls is not None else None
         if parking is None and isinstance(error, Parking):
             parking = error
@@ -288,7 +297,7 @@ class Turn(msgspec.Struct, eq=False):
                 host.undone.turn_over(self.envelope.turn_id)
         else:
             host.dead = True
-            # If somebody starts the agent again, the message has all its attempts again.
+            # Reset the count, so that the message gets all its attempts when the agent is resumed.
             self._count(0)
         return outcome
 
@@ -296,7 +305,8 @@ class Turn(msgspec.Struct, eq=False):
         """Write into the message at the head how often it has failed."""
         self.envelope = msgspec.structs.replace(self.envelope, attempts=attempts)
         self.data = encode_envelope(self.envelope)
-        mailbox, counted = self._host.mailbox, (self.envelope, self.data)
+        mailbox = self._host.mailbox
+        counted = (self.envelope, self.data)
         mailbox[0] = Fired(*counted) if type(mailbox[0]) is Fired else counted
 
     def abandon(self) -> None:
@@ -309,9 +319,14 @@ class Turn(msgspec.Struct, eq=False):
 
     def _park(self, parking: Parking, now: int) -> Parked:
         host = self._host
-        token, asked = host.asked
-        asked = 0 if not parking.passing else asked + 1 if token == parking.token else 1
-        host.asked = parking.token, asked
+        token, resolver_failures = host.asked
+        if not parking.passing:
+            resolver_failures = 0
+        elif token == parking.token:
+            resolver_failures += 1
+        else:
+            resolver_failures = 1
+        host.asked = parking.token, resolver_failures
         host.parked = Parked(
             agent=host.id,
             message=self.envelope,
@@ -324,8 +339,8 @@ class Turn(msgspec.Struct, eq=False):
             why=parking.why,
             call=parking.call,
             at=now,
-            asked=asked,
-            again_at=now + ASK_AGAIN.wait_ns(asked) if parking.passing else 0,
+            asked=resolver_failures,
+            again_at=now + ASK_AGAIN.wait_ns(resolver_failures) if parking.passing else 0,
         )
         return host.parked
 
@@ -334,12 +349,13 @@ def _took_too_long(error: BaseException | None) -> bool:
     """Whether a turn failed because of a time limit, also if its handler raised another error from that one."""
     seen = 0
     while error is not None and not isinstance(error, TimeoutError) and seen < _CAUSES_MAX:
-        error, seen = error.__cause__ or error.__context__, seen + 1
+        error = error.__cause__ or error.__context__
+        seen = seen + 1
     return isinstance(error, TimeoutError)
 
 
 def count_commit(host: AgentHost) -> tuple[Envelope, bytes]:
-    """Write into the message at the head that one more of its turns has committed. A replay of the log does the same."""
+    """Increment the commit count of the message at the head. Log replay calls this too."""
     envelope = host.mailbox[0][0]
     envelope = msgspec.structs.replace(envelope, commits=envelope.commits + 1, attempts=0)
     counted = host.mailbox[0] = envelope, encode_envelope(envelope)
@@ -350,10 +366,10 @@ def begin_next(host: AgentHost, turn: Turn, *, progress: bool) -> None:
     """Begin the next turn, after ``turn.commit(now, so_far=True)``.
 
     Args:
-        host: The turn's.
-        turn: It goes on as the next one.
-        progress: The turn has come further than earlier attempts. Otherwise their failures still count, or a handler that
-            commits and then fails would be tried for ever.
+        host: The turn's host.
+        turn: The committed turn. The object is reused for the next one.
+        progress: The turn got further than earlier attempts. Otherwise their failures still count, or a handler that
+            commits and then fails would be retried forever.
     """
     turn.failed_before = 0 if progress else turn.failed_before + turn.context.attempt - 1
     turn.envelope, turn.data = count_commit(host)

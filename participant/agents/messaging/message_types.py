@@ -1,4 +1,4 @@
-"""Decides which classes can be messages, which names they travel under, and which handler is nearest to one. Pure."""
+"""Decides which classes can be messages, what they are called on the wire, and which handler matches one. No I/O."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ C = TypeVar("C", bound=type)
 _MARK: Final = "__cleancut_message__"
 NAME_LENGTH_MAX: Final = 128
 RESERVED_PREFIX: Final = "cleancut."
-"""Names of the messages that hosts make themselves."""
+"""The name prefix of internal messages."""
 
 
 def message(name: str, *, version: int = 1, renamed_from: Sequence[str] = ()) -> Callable[[C], C]:
@@ -33,14 +33,14 @@ def message(name: str, *, version: int = 1, renamed_from: Sequence[str] = ()) ->
         class Order(msgspec.Struct, frozen=True): ...
 
     Args:
-        name: It travels with each message.
-        version: It travels, too. Raise it when old messages cannot be read any more.
+        name: The type name that is sent with each message.
+        version: Also sent with each message. Increase it when old messages can no longer be read.
         renamed_from: Names that this version of the type had before. Messages under these names, in flight or in an
             epoch, are read as this type.
     """
-    for each in (name, *renamed_from):
-        if not each or len(each) > NAME_LENGTH_MAX or not each.isprintable() or each.startswith(RESERVED_PREFIX):
-            raise ConfigError("message", f"{ascii(each)[:80]} is no name for a message type")
+    for alias in (name, *renamed_from):
+        if not alias or len(alias) > NAME_LENGTH_MAX or not alias.isprintable() or alias.startswith(RESERVED_PREFIX):
+            raise ConfigError("message", f"{ascii(alias)[:80]} is not a valid name for a message type")
     if version < 1:
         raise ConfigError("message", f"version of {name!r} is {version}; versions start at 1")
 
@@ -65,7 +65,7 @@ def is_message_type(candidate: object) -> bool:
 
 
 def shown_type(declared: Any) -> str:  # noqa: ANN401 - a class, or a generic one with its arguments
-    """``Page[User]``."""
+    """Format a type for display, such as ``Page[User]``."""
     name = getattr(class_of(declared), "__name__", None) or str(declared)
     arguments = get_args(declared)
     return f"{name}[{', '.join(map(shown_type, arguments))}]" if arguments else name
@@ -83,7 +83,7 @@ def named(declared: Any) -> tuple[str, int, tuple[str, ...]]:  # noqa: ANN401 - 
 
 
 def bases_of(cls: type) -> Iterator[Any]:
-    """A class and its bases, nearest first. A generic base comes also with its arguments in the subclass: ``Page[User]``."""
+    """A class and its bases, nearest first. A generic base is also yielded with its arguments: ``Page[User]``."""
     for base in cls.__mro__:
         yield base
         yield from base.__dict__.get("__orig_bases__", ())
@@ -98,9 +98,9 @@ def nearest(cls: Any, among: Collection[Any]) -> Any:  # noqa: ANN401 - message 
 
 def subclasses_of(cls: Any) -> Iterator[type]:  # noqa: ANN401 - a message type
     """All direct and indirect subclasses that this process knows."""
-    for below in type.__subclasses__(class_of(cls)):
-        yield below
-        yield from subclasses_of(below)
+    for subclass in type.__subclasses__(class_of(cls)):
+        yield subclass
+        yield from subclasses_of(subclass)
 
 
 @lru_cache(1024)

@@ -1,4 +1,4 @@
-"""Which message types a participant knows, under which names and versions, and how messages and outputs are encoded.
+"""A participant's registry of message types, and the encoding of messages and outputs.
 
 Rules:
     * A message is a dataclass, a msgspec Struct or a pydantic model. It travels with its registered name and version,
@@ -51,9 +51,9 @@ if TYPE_CHECKING:
 
 
 _OPTIONAL: Final = "__cleancut_optional__"
-"""Names a tuple in a message class that is left out while it is empty."""
+"""The class attribute that names a tuple field which is omitted from the encoding while empty."""
 _ENCODERS_MAX: Final = 4_096
-"""A handler may define a new class each time it runs. They are not all remembered."""
+"""Bounds the encoder cache, because a handler may define a new class each time it runs."""
 
 encode_envelope = msgspec.msgpack.Encoder().encode
 
@@ -102,7 +102,7 @@ class MessageRegistry:
         self._shortcuts: dict[type, tuple[str, int, Callable[[Any], bool], Callable[[Any], bytes]]] = {}
         """Name, version and `Schema.shortcut` of those `_encoders` that have one."""
         self._encoders: dict[type, MessageType] = {}
-        """Classes that were sent and are not generic. An instance of a generic one does not always tell its arguments."""
+        """The non-generic classes that were sent. Generic ones are not cached: their arguments depend on the value."""
         self.sent: dict[tuple[str, int], MessageType] = {}
         """Types that are only sent here, by name and version. They never decide what an agent here gets."""
         self.fields_elsewhere: dict[str, set[str]] = {}
@@ -111,8 +111,7 @@ class MessageRegistry:
         self.state_defaults: set[bytes] = set()
         """Shared by all agents here as their `AgentState.known_defaults`."""
         self.hasher: Final = blake3()
-        """Used again for the id of each message, since making one is slow. Only the participant's event loop may use
-        it."""
+        """Reused for each message id, because creating one is slow. Only the participant's event loop may use it."""
         for cls in types:
             self.add(cls)
 
@@ -164,21 +163,22 @@ class MessageRegistry:
             agent: The sender, for the error.
 
         Raises:
-            Unsavable: It is no message, or a part of it cannot be saved.
+            Unsavable: The value is not a message, or a part of it cannot be saved.
             LimitExceeded: Longer than `MESSAGE_BYTES_MAX`.
         """
         cls = type(value)
         if (known := self._shortcuts.get(cls)) is not None:
-            name, version, sure, encode = known
+            name, version, is_valid, encode = known
             try:
-                if sure(value) and len(body := encode(value)) <= MESSAGE_BYTES_MAX:
+                if is_valid(value) and len(body := encode(value)) <= MESSAGE_BYTES_MAX:
                     return name, version, body
-            except Exception:  # noqa: BLE001, S110 - a value's own code may raise anything; the long way explains
+            except Exception:  # noqa: BLE001, S110 - a value's own code may raise anything; the slow path reports it
                 pass
         entry = self._encoders.get(cls)
         if entry is None:
             if cls is str:
-                entry, value = MessageType(_Text), _Text(value)
+                entry = MessageType(_Text)
+                value = _Text(value)
             else:
                 entry = self._type_of(value, agent)
                 if not getattr(cls, "__parameters__", ()):
@@ -193,19 +193,19 @@ class MessageRegistry:
 
     def _type_of(self, value: Any, agent: str) -> MessageType:  # noqa: ANN401 - any value
         cls = type(value)
-        said = self._by_type.get(getattr(value, "__orig_class__", cls))
-        if said is not None and (said.cls is not cls or not self._with_arguments(cls)):
-            return said
-        fitting = [entry for entry in self._with_arguments(cls) if _fits(entry, value)]
-        if len(fitting) == 1:
-            return fitting[0]
-        if fitting:
-            options = " or ".join(entry.name for entry in fitting)
+        declared = self._by_type.get(getattr(value, "__orig_class__", cls))
+        if declared is not None and (declared.cls is not cls or not self._with_arguments(cls)):
+            return declared
+        candidates = [entry for entry in self._with_arguments(cls) if _fits(entry, value)]
+        if len(candidates) == 1:
+            return candidates[0]
+        if candidates:
+            options = " or ".join(entry.name for entry in candidates)
             raise Unsavable(agent, "message", type_name(value), f"it may be {options}: send a subclass that says which")
-        if said is not None:
-            return said
-        if (again := self._defined_again(value)) is not None:
-            return again
+        if declared is not None:
+            return declared
+        if (redefined := self._defined_again(value)) is not None:
+            return redefined
         if nearest(cls, self._by_type) is not None:
             self.add(cls)
             return self._by_type[cls]
@@ -248,14 +248,14 @@ class MessageRegistry:
             name: Registered name, or one that the type had before.
             version: Registered version; 0: the newest.
             text: JSON of the message: an object with its fields. Bytes are base64 text, times ISO 8601.
-            ignored: Gets the names of fields that the message does not have.
+            ignored: Receives the names of JSON fields that the message type does not have.
 
         Raises:
             UndecodableMessage: Unknown name or version, or JSON that does not fit the registered type.
             LimitExceeded: Longer than `MESSAGE_BYTES_MAX`.
         """
-        known = version or self.newest_version(name)
-        entry = self.find(name, known)
+        resolved_version = version or self.newest_version(name)
+        entry = self.find(name, resolved_version)
         if entry is None:
             raise UndecodableMessage(self.why_not(name, version, ""))
         try:
@@ -264,7 +264,7 @@ class MessageRegistry:
         except LimitExceeded:
             raise
         except Exception as error:  # noqa: BLE001 - a message class's own __post_init__ or validation may raise anything
-            raise UndecodableMessage(f"message {name!r} version {known} cannot be made of this: {error}") from None
+            raise UndecodableMessage(f"invalid JSON for message {name!r} version {resolved_version}: {error}") from None
 
     def newest_version(self, name: str) -> int:
         """The highest version that is registered under a name; 1 if there is none."""
@@ -290,9 +290,9 @@ class MessageRegistry:
             raise UndecodableMessage(f"message {name!r} version {version} cannot be decoded: {error}") from None
 
     def add_subclasses(self) -> None:
-        """Register all subclasses of registered types that this process knows. Two with the same name are both left out."""
-        below = [cls for known in list(self._by_type) for cls in subclasses_of(known) if is_message_type(cls)]
-        for name, version, _ in map(named, below):
+        """Register all loaded subclasses of the registered types. If two have the same name, both are skipped."""
+        subclasses = [cls for known in list(self._by_type) for cls in subclasses_of(known) if is_message_type(cls)]
+        for name, version, _ in map(named, subclasses):
             self.find(name, version)
 
     def find(self, name: str, version: int) -> MessageType | None:
@@ -300,22 +300,24 @@ class MessageRegistry:
         entry = self._by_name.get((name, version))
         if entry is not None:
             return entry
-        found = {
-            (below.__module__, below.__qualname__): below
+        matches = {
+            (subclass.__module__, subclass.__qualname__): subclass
             for known in list(self._by_type)
-            for below in subclasses_of(known)
-            if is_message_type(below) and name in (named(below)[0], *named(below)[2]) and named(below)[1] == version
+            for subclass in subclasses_of(known)
+            if is_message_type(subclass)
+            and name in (named(subclass)[0], *named(subclass)[2])
+            and named(subclass)[1] == version
         }
-        if len(found) != 1:
+        if len(matches) != 1:
             return None
-        self.add(next(iter(found.values())))
+        self.add(next(iter(matches.values())))
         return self._by_name[name, version]
 
     def spellings(self, name: str, version: int, body: bytes, *, old: bool = False) -> tuple[bytes, ...]:
-        """Encodings under which the same message may have been remembered. New entries use the first.
+        """The encodings under which this message may have been recorded for deduplication. New records use the first.
 
-        The first does not depend on how the message was written (`participant.state.encoding.canonical`). With `old`, those of
-        older versions follow: the encoding in which the message was sent.
+        The first is canonical (`participant.state.encoding.canonical`). With `old`, it is followed by the encodings
+        that older releases recorded.
         """
         entry = self._by_name.get((name, version)) or self.sent.get((name, version)) or self.find(name, version)
         try:
@@ -337,26 +339,26 @@ class MessageRegistry:
         return self._by_type[cls]
 
     def generic_among(self, handled: Iterable[type], name: str, version: int) -> MessageType | None:
-        """The only handled type that differs from this name in that one of the two has no arguments.
+        """The handled type that matches this name if one side's type arguments are ignored, provided it is unique.
 
         The sender of an empty ``Page[User]`` cannot know more than that it is a ``Page``.
         """
-        found = [
+        matches = [
             entry
             for entry in map(self.type_of, handled)
             if entry.version == version
             and (entry.name.partition("[")[0] == name or entry.name == name.partition("[")[0])
         ]
-        return found[0] if len(found) == 1 else None
+        return matches[0] if len(matches) == 1 else None
 
     def why_not(self, name: str, version: int, agent: str) -> str:
-        """Why an agent cannot take a message of this name and version. The sentence goes into the dead letter."""
+        """Explain why an agent cannot handle a message of this name and version, for its dead letter."""
         if (name, version) in self._by_name:
             return f"agent {agent} has no handler for {name!r} version {version}"
         versions = sorted(known for other, known in self._by_name if other == name)
         if versions:
             return f"message {ascii(name)[:80]} has version {version}; known here: {', '.join(map(str, versions))}"
-        return f"message type {ascii(name)[:80]} is not registered here"
+        return f"message type {ascii(name)[:80]} is not registered here. Did you forget @handler?"
 
     def names(self) -> tuple[tuple[str, int], ...]:
         """All names, old ones too, and versions that are registered here, sorted."""
@@ -391,19 +393,22 @@ __all__ = ["NAME_LENGTH_MAX", "RESERVED_PREFIX", "MessageRegistry", "MessageType
 
 
 def _without_empty(entry: MessageType, body: bytes) -> bytes:
-    """Tokens and records know a message by its bytes. So ``Say("Hi")`` has those of the bare text, without its empty parts."""
+    """Omit the optional field if it is empty, so that ``Say("Hi")`` encodes like the plain string.
+
+    Idempotency keys and recorded steps compare messages by their bytes.
+    """
     if (name := getattr(entry.cls, _OPTIONAL, None)) is None:
         return body
     fields = msgspec.msgpack.decode(body, type=dict[str, msgspec.Raw])
-    return msgspec.msgpack.encode({key: each for key, each in fields.items() if (key, bytes(each)) != (name, b"\x90")})
+    return msgspec.msgpack.encode({key: raw for key, raw in fields.items() if (key, bytes(raw)) != (name, b"\x90")})
 
 
 def _too_long(entry: MessageType, body: bytes) -> NoReturn:
-    raise LimitExceeded(f"message {entry.name!r} of {len(body)} bytes; at most {MESSAGE_BYTES_MAX} are sent")
+    raise LimitExceeded(f"message {entry.name!r} of {len(body)} bytes exceeds the limit of {MESSAGE_BYTES_MAX}")
 
 
 def child_id(parent: bytes, agent: bytes, ordinal: int) -> MessageId:
-    """The id of a turn's n-th message. It depends on these arguments alone, so the same work done again gives the same ids.
+    """The id of a turn's n-th message. It depends only on the arguments, so a replay produces the same ids.
 
     Args:
         parent: Id of the message that the turn handles.
@@ -449,6 +454,6 @@ def _schema_of(cls: type, agent: str) -> Schema:
 def too_long(name: str, size: int) -> LimitExceeded:
     """The error for a message that is too long for a channel. Its whole envelope counts, with the ids."""
     return LimitExceeded(
-        f"message {name!r} of {size} bytes, its envelope included; at most {MESSAGE_BYTES_MAX} are sent. Larger things "
-        f"belong into a store, with a reference in the message"
+        f"message {name!r} of {size} bytes, its envelope included, exceeds the limit of {MESSAGE_BYTES_MAX}. "
+        "Store large data elsewhere, and send a reference to it"
     )

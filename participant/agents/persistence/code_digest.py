@@ -1,9 +1,9 @@
-"""A digest of the code of an agent's class. A stopped agent starts again when it changes, and steps record it.
+"""Computes a digest of an agent class's code. Steps record it, and a stopped agent resumes when it changes.
 
-It covers the class and its bases, and what their code names: functions, classes and constants, also in other modules of
-the program. Of an installed library it covers the version. Comments, line numbers and paths do not count.
+It covers the class, its bases, and the functions, classes and constants that their code refers to, including those in
+other modules of the application. An installed library counts by its version. Comments, line numbers and paths do not.
 
-For a stopped agent, a change that is seen needlessly costs one more try. One that is missed, such as a setting in a
+For a stopped agent, a false positive costs one more attempt. A change that is missed, such as a setting in a
 file, needs ``cleancut agent resume``.
 """
 
@@ -29,12 +29,12 @@ _OURS: Final = frozenset({"cleancut", "participant", "protocol"})
 _UNVERSIONED: Final = _OURS | {"simulations"}
 """Editing Cleancut itself changes neither a program's code version nor the bytes of a simulated run."""
 _OBJECTS_MAX: Final = 50_000
-"""So many are looked at, the nearest first. That takes about 50 ms."""
+"""At most this many objects are visited, breadth first. That takes about 50 ms."""
 
 
 @lru_cache(1024)
 def code_digest(cls: type) -> str:
-    """The digest. It is computed once in a process."""
+    """The digest of an agent class and its message types. It is computed once per process."""
     return _digest([cls, *getattr(cls, "__cleancut_handlers__", ())], cls.__module__)
 
 
@@ -66,19 +66,19 @@ def _module_digest(name: str) -> str:
     for member in tuple(members):
         if issubclass(type(member), type) and member.__module__ == name:
             members += vars(member).values()
-    found: list[object] = []
+    parts: list[object] = []
     for member in members:
         if type(member) in (FunctionType, staticmethod, classmethod) and getattr(member, "__module__", "") == name:
             function = inspect.unwrap(member)
             if type(function) is FunctionType:
-                found += (function.__qualname__, function.__code__)
-    return _digest(found, name)
+                parts += (function.__qualname__, function.__code__)
+    return _digest(parts, name)
 
 
 @lru_cache(1024)
 def start_digest(cls: type) -> str:
-    """A shorter one of ``on_start`` alone, with the methods and constants of the class that it names."""
-    return _digest([_as_constant(*each) for each in _of_start(cls).items()], cls.__module__)[:8]
+    """A short digest of ``on_start``, and of the class's methods and constants that it refers to."""
+    return _digest([_as_constant(*member) for member in _of_start(cls).items()], cls.__module__)[:8]
 
 
 @lru_cache(1024)
@@ -94,56 +94,58 @@ def starts_schedules(cls: type) -> bool:
 
 
 def _of_start(cls: type) -> dict[str, object]:
-    found: dict[str, object] = {}
+    members: dict[str, object] = {}
     names = ["on_start"]
     for name in names:
         for base in (base for base in cls.__mro__ if name in vars(base)):
-            each = vars(base)[name]
-            each = found[f"{len(found)} {name}"] = inspect.unwrap(each) if type(each) is FunctionType else each
-            if type(each) is FunctionType:
-                names += [other for other in dict.fromkeys(code_names(each.__code__)) if other not in names]
-    return found
+            member = vars(base)[name]
+            member = members[f"{len(members)} {name}"] = (
+                inspect.unwrap(member) if type(member) is FunctionType else member
+            )
+            if type(member) is FunctionType:
+                names += [other for other in dict.fromkeys(code_names(member.__code__)) if other not in names]
+    return members
 
 
-def _digest(found: list[object], module: str, *, with_names: bool = False) -> str:
+def _digest(queue: list[object], module: str, *, with_names: bool = False) -> str:
     hasher = blake3()
-    home = module.partition(".")[0]
+    own_package = module.partition(".")[0]
     seen: set[int] = set()
-    for each in found:
+    for part in queue:
         # `isinstance` would ask a proxy object for its class, which runs its code.
-        if issubclass(type(each), _CONSTANT):
-            hasher.update((hex(each) if type(each) is int else ascii(each)).encode() + b"\0")
-        elif id(each) not in seen and len(found) < _OBJECTS_MAX:
-            seen.add(id(each))
-            found.extend(_parts(each, home))
-            if with_names and type(each) is FunctionType:
-                found.append(each.__qualname__)  # two functions of one library differ in nothing else
+        if issubclass(type(part), _CONSTANT):
+            hasher.update((hex(part) if type(part) is int else ascii(part)).encode() + b"\0")
+        elif id(part) not in seen and len(queue) < _OBJECTS_MAX:
+            seen.add(id(part))
+            queue.extend(_parts(part, own_package))
+            if with_names and type(part) is FunctionType:
+                queue.append(part.__qualname__)  # two functions of one library differ in nothing else
     return hasher.hexdigest(length=16)
 
 
-def _parts(thing: object, home: str) -> Iterator[object]:
-    if type(thing) is FunctionType:
-        yield vars(thing).get("__wrapped__")
-        version = _library_version(thing.__globals__.get("__name__"), home)
-        yield from _of_function(thing, home) if version is None else (version,)
-    elif issubclass(type(thing), type) and isinstance(thing, type):
-        version = _library_version(thing.__module__, home)
-        yield from _of_class(thing) if version is None else (version,)
-    elif type(thing) is CodeType:
-        yield from (thing.co_code, *thing.co_names, *thing.co_consts)
-    elif type(thing) is tuple:
-        yield from thing
-    elif type(thing) is frozenset:
-        yield from sorted(ascii(each) for each in thing if issubclass(type(each), _CONSTANT))
+def _parts(value: object, own_package: str) -> Iterator[object]:
+    if type(value) is FunctionType:
+        yield vars(value).get("__wrapped__")
+        version = _library_version(value.__globals__.get("__name__"), own_package)
+        yield from _of_function(value, own_package) if version is None else (version,)
+    elif issubclass(type(value), type) and isinstance(value, type):
+        version = _library_version(value.__module__, own_package)
+        yield from _of_class(value) if version is None else (version,)
+    elif type(value) is CodeType:
+        yield from (value.co_code, *value.co_names, *value.co_consts)
+    elif type(value) is tuple:
+        yield from value
+    elif type(value) is frozenset:
+        yield from sorted(ascii(item) for item in value if issubclass(type(item), _CONSTANT))
     else:
-        yield from _inside(thing)
+        yield from _inside(value)
 
 
-def _inside(thing: object) -> Iterator[object]:
+def _inside(value: object) -> Iterator[object]:
     """The code behind a wrapper or an instance."""
-    kind = type(thing)
+    kind = type(value)
     if kind in (staticmethod, classmethod, MethodType, property, partial, cached_property, type(code_digest)):
-        yield from (getattr(thing, name, None) for name in ("__func__", "fget", "func", "__wrapped__"))
+        yield from (getattr(value, name, None) for name in ("__func__", "fget", "func", "__wrapped__"))
     else:
         yield kind
 
@@ -155,7 +157,7 @@ def _of_class(cls: type) -> Iterator[object]:
             yield from (name, _as_constant(name, value))
 
 
-def _of_function(function: FunctionType, home: str) -> Iterator[object]:
+def _of_function(function: FunctionType, own_package: str) -> Iterator[object]:
     yield from (function.__code__, function.__defaults__, *(function.__kwdefaults__ or {}).values())
     for cell in function.__closure__ or ():
         try:
@@ -163,20 +165,20 @@ def _of_function(function: FunctionType, home: str) -> Iterator[object]:
         except ValueError:  # the variable has no value yet
             yield None
     names = tuple(dict.fromkeys(code_names(function.__code__)))
-    spaces = [function.__globals__]
-    for space in spaces:
-        for name in filter(space.__contains__, names):
-            value = space[name]
+    namespaces = [function.__globals__]
+    for namespace in namespaces:
+        for name in filter(namespace.__contains__, names):
+            value = namespace[name]
             if type(value) is not ModuleType:
                 yield _as_constant(name, value)
-            elif (version := _library_version(value.__name__, home)) is not None:
+            elif (version := _library_version(value.__name__, own_package)) is not None:
                 yield version
-            elif all(vars(value) is not known for known in spaces):
-                spaces.append(vars(value))
+            elif all(vars(value) is not known for known in namespaces):
+                namespaces.append(vars(value))
 
 
 def _as_constant(name: str, value: object) -> object:
-    """A table counts with its contents only if it is named in capitals. Others are taken for variables."""
+    """A dict, list or set counts by its contents only if its name is upper case. Others are treated as variables."""
     if name.isupper():
         if type(value) is dict:
             return tuple(value.items())
@@ -195,13 +197,13 @@ def code_names(code: CodeType) -> Iterator[str]:
             yield from code_names(constant)
 
 
-def _library_version(module: object, home: str) -> str | None:
+def _library_version(module: object, own_package: str) -> str | None:
     """The version of the library that a module belongs to; None: it is a module of the program."""
     package = str(module).partition(".")[0]
-    if package == home:
+    if package == own_package:
         return None
     if package in _OURS or package in sys.stdlib_module_names:
         return ""
-    space = getattr(sys.modules.get(package), "__dict__", {})
-    installed = "-packages" in str(space.get("__file__") or space.get("__path__"))
-    return str(space.get("__version__", "")) if installed else None
+    namespace = getattr(sys.modules.get(package), "__dict__", {})
+    installed = "-packages" in str(namespace.get("__file__") or namespace.get("__path__"))
+    return str(namespace.get("__version__", "")) if installed else None

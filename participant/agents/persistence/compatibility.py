@@ -1,14 +1,14 @@
-"""Tells code that cannot take over a kind from a single agent whose state is odd. Pure.
+"""Decides from sample loads whether new code is incompatible with a whole kind, or only with an odd agent. No I/O.
 
 ==============================================================  =========================================
-what was tried                                                  the kind is
+result of loading the samples                                   the kind is
 ==============================================================  =========================================
-Every account in version 1 fails.                               unfit
-The same, and a few accounts in version 2 load.                 unfit
-Some accounts in version 1 fail, and some load.                 fit
-The last account in version 1 fails, and many in 2 load.        fit
-The only librarian fails, and many agents of other kinds load.  fit
-A migration awaits, so nothing could be tried.                  not judged
+Every account in version 1 fails.                               incompatible
+The same, and a few accounts in version 2 load.                 incompatible
+Some accounts in version 1 fail, and some load.                 compatible
+The last account in version 1 fails, and many in 2 load.        compatible
+The only librarian fails, and many agents of other kinds load.  compatible
+A migration awaits, so nothing could be tried.                  undecided
 ==============================================================  =========================================
 """
 
@@ -21,17 +21,17 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 MANY: Final = 6
-"""So many agents that load show that one which fails is the exception."""
+"""If this many agents load for each one that fails, the failures count as exceptions."""
 
 
 class Tried(NamedTuple):
-    """What has come of loading the saved state of one agent."""
+    """The result of trying to load one agent's saved state."""
 
     agent: str
     version: int
-    """Of that state."""
+    """The version of the saved state."""
     outcome: Literal["loads", "raises", "refused", "untried"]
-    """``raises``: a migration does. ``refused``: the state does not fit the class."""
+    """``raises``: a migration raised. ``refused``: the state is incompatible with the class."""
     why: str = ""
 
     @property
@@ -41,16 +41,19 @@ class Tried(NamedTuple):
 
     @property
     def kind(self) -> str:
-        """Of the agent."""
+        """The agent's kind."""
         return self.agent.partition("/")[0]
 
 
 def unfit_kinds(tried: Sequence[Tried]) -> dict[str, Tried]:
-    """The kinds that this code must not take over, each with one of the agents that show it."""
-    good = [each for each in tried if each.outcome == "loads"]
-    loading, of_kind = {(each.kind, each.version) for each in good}, Counter(each.kind for each in good)
-    bad = [each for each in tried if each.failed and (each.kind, each.version) not in loading]
+    """The kinds that this code must not take over, each with one failing agent as an example."""
+    good = [result for result in tried if result.outcome == "loads"]
+    loadable_versions = {(result.kind, result.version) for result in good}
+    loaded_by_kind = Counter(result.kind for result in good)
+    bad = [result for result in tried if result.failed and (result.kind, result.version) not in loadable_versions]
     if len(bad) == 1 and len(good) >= MANY:
         return {}
-    failing = Counter(each.kind for each in bad)
-    return {each.kind: each for each in reversed(bad) if of_kind[each.kind] < MANY * failing[each.kind]}
+    failing = Counter(result.kind for result in bad)
+    return {
+        result.kind: result for result in reversed(bad) if loaded_by_kind[result.kind] < MANY * failing[result.kind]
+    }

@@ -1,6 +1,6 @@
-"""What stays of an agent that is forgotten. Pure.
+"""Handles what remains of an agent that was deleted ("forgotten"): pending outputs and queued messages. No I/O.
 
-A running participant and a replay of its log call the same functions, so both come to the same state.
+Live execution and log replay call the same functions, so both reach the same state.
 """
 
 from __future__ import annotations
@@ -36,11 +36,11 @@ def forgotten_host(agent: str, registry: MessageRegistry, clock: CutClock) -> Ag
 
 
 def left_to_next(host: AgentHost) -> list[tuple[Envelope, bytes]]:
-    """The messages that begin a new agent after `ctx.forget`. Its own ones, and so its timers, end with it."""
-    return [each for each in host.unhandled() if each[0].source != host.id and each[0].version]
+    """The messages that pass to a new agent after `ctx.forget`. Signals, timers and messages to itself are dropped."""
+    return [delivery for delivery in host.unhandled() if delivery[0].source != host.id and delivery[0].version]
 
 
 def pass_journals(old: AgentHost, new: AgentHost) -> None:
-    """A message that has failed before keeps its finished steps and calls."""
-    turns = (each.turn_id for each, _ in new.mailbox)
+    """Move the journals of inherited messages, so that a message that failed before keeps its steps and calls."""
+    turns = (message.turn_id for message, _ in new.mailbox)
     new.journals.update((turn, old.journals[turn]) for turn in turns if turn in old.journals)

@@ -1,4 +1,4 @@
-"""What an agent's class says about its history, and how its records become readable, lose their secrets and get small enough. Pure."""
+"""Prepares turn records for the history: makes results readable, redacts secrets and truncates. No I/O."""
 
 from __future__ import annotations
 
@@ -21,16 +21,19 @@ if TYPE_CHECKING:
     from protocol.epochs.journal import FinishedStep
 
 RECORD_BYTES_MAX: Final = 256 * KIB
-"""A longer record is shortened: the history is for people, and lies in memory until the next epoch."""
+"""Longer records are truncated: they are only for display, and stay in memory until the next epoch."""
 _SHORTER: Final = ((32 * KIB, 1000), (KIB, 1000), (100, 100), (100, 0))
-"""The longest value, and the most steps, sends, timers and outputs. The first pair with which a record fits is taken."""
+"""Truncation levels, tried in order: the maximum value size, and the maximum steps, sends, timers and outputs."""
 _SHOWN_BYTES_MAX: Final = 4 * MIB
-"""To open a longer result would hold the event loop, and it would be left out all the same."""
+"""Decoding a longer result would block the event loop, and it would be omitted anyway."""
 _SHOWS: Final[list[tuple[str, Callable[[Any], Any]]]] = []
 
 
 class Historian(Protocol):
-    """Keeps the records (`participant.runtime.execution.history`). A host is an `AgentHost`, whose module imports this one."""
+    """Records turns in the history (`participant.runtime.execution.history`).
+
+    Each `host` is an `AgentHost`, whose module imports this one.
+    """
 
     def closing(self, host: Any, run: TurnRun) -> None:  # noqa: ANN401 - as above
         """A message's last run is over. `turn_committed` or `ended` comes next."""
@@ -53,55 +56,55 @@ class Historian(Protocol):
         ...
 
     def decided(self, host: Any, message: Envelope, outcome: str, by: str, reason: str = "") -> None:  # noqa: ANN401 - as above
-        """Something has become of a message outside of any turn."""
+        """Record an outcome that a message got outside any turn, such as an operator's decision."""
         ...
 
     def waits(self, host: Any, question: bytes = b"", since: int = 0) -> None:  # noqa: ANN401 - as above
-        """An agent's turn is parked, or asks this. `since`: the time of day, if it has asked that before a restart."""
+        """A turn is parked or asks a question. `since` is the wall-clock time if it first asked before a restart."""
         ...
 
     def sleeps(self, host: Any) -> None:  # noqa: ANN401 - as above
-        """An agent's turn is put away, so it may leave memory with its messages."""
+        """An agent's turn is suspended, so the agent and its messages may be evicted from memory."""
         ...
 
     def answers(self, host: Any, signals: Iterable[tuple[Envelope, bytes]]) -> None:  # noqa: ANN401 - as above
-        """An agent whose turn runs has taken these out of its mailbox."""
+        """An agent with a running turn has received these signals, such as answers to its calls."""
         ...
 
 
 def show_results(beginning: str, function: Callable[[Any], Any]) -> None:
-    """Say how the history shows the results of some steps, in this process. It is for results that hold bytes.
+    """Register a function that converts the results of some steps for the history, in this process.
 
-    People cannot read bytes, and ``history=function`` does not find the secrets in them.
+    Use it for results that contain bytes, which users cannot read and ``history=function`` cannot redact.
 
     Args:
-        beginning: Of the names of these steps, such as ``"tool "``.
-        function: Gets a result as plain data, and returns what the history has in its place. If it raises, as for the step
-            of another adapter, the result stays.
+        beginning: The prefix of these steps' names, such as ``"tool "``.
+        function: Takes a result as plain data, and returns its replacement. If it raises, for example on a step of
+            another adapter, the result is kept as it is.
     """
     if (beginning, function) not in _SHOWS:
         _SHOWS.append((beginning, function))
 
 
 def make_readable(turn: Turn) -> None:
-    """Replace the results of a record's steps as `show_results` has said."""
+    """Apply the functions that `show_results` registered to the record's step results."""
     for step in turn.steps if _SHOWS else ():
         if step.kind == "step" and 0 < len(step.result) <= _SHOWN_BYTES_MAX:
-            for function in (each for beginning, each in _SHOWS if step.name.startswith(beginning)):
+            for function in (convert for prefix, convert in _SHOWS if step.name.startswith(prefix)):
                 with suppress(Exception):
                     step.result = encode_turn(function(without_type(msgspec.msgpack.decode(step.result))))
                     break
 
 
 def redactor_of(cls: type[Agent]) -> Callable[[Turn], Turn] | None:
-    """What takes the secrets out of the records of this class. None: it has said of none."""
+    """The function that redacts this class's records, or None if the class declares no secrets."""
     if callable(cls.__cleancut_history__):
         return partial(_redacted, cls.__cleancut_history__)
     redacting = [field for field in cls.__cleancut_fields__.values() if field.redact is not None]
     if not redacting:
         return None
     if any(field.declared is not str for field in redacting):
-        # Such a function cannot take a message, and the secret has come in one.
+        # A redactor for another type cannot be applied to the message that brought the secret, so omit all values.
         return without_values
     functions: list[Any] = [field.redact for field in redacting]
     return partial(_redacted, lambda text: reduce(lambda kept, function: function(kept), functions, text))
@@ -121,7 +124,7 @@ def _redacted(function: Callable[[str], str], turn: Turn) -> Turn:
 
     def walk(part: object) -> object:
         if isinstance(part, dict):
-            return {key: walk(each) for key, each in part.items()}
+            return {key: walk(item) for key, item in part.items()}
         if isinstance(part, list):
             return list(map(walk, part))
         return text(part) if isinstance(part, str) else part
@@ -136,16 +139,17 @@ def _redacted(function: Callable[[str], str], turn: Turn) -> Turn:
 
 
 def shortened(turn: Turn) -> tuple[Turn, bytes]:
-    """A record that was too long, without its longest values; and its encoding."""
+    """Truncate a record that is too long. Returns the new record and its encoding."""
     count = len(turn.steps) + len(turn.sends) + len(turn.timers) + len(turn.outputs)
-    short, record = turn, b""
-    for size, most in _SHORTER:
+    short = turn
+    record = b""
+    for size, items_max in _SHORTER:
         short = replace(
             turn,
-            steps=turn.steps[:most],
-            sends=turn.sends[:most],
-            timers=turn.timers[:most],
-            outputs=turn.outputs[:most],
+            steps=turn.steps[:items_max],
+            sends=turn.sends[:items_max],
+            timers=turn.timers[:items_max],
+            outputs=turn.outputs[:items_max],
         )
         short.left_out = count - len(short.steps) - len(short.sends) - len(short.timers) - len(short.outputs)
         short = mapped(short, partial(_at_most, size), partial(_beginning, size))

@@ -1,6 +1,6 @@
-"""Migrates saved fields, and loads them into an agent. A restore does so, and so does its check, with an agent that is thrown away. Pure.
+"""Migrates saved fields and loads them into an agent. A restore's preflight check does this on a scratch agent. No I/O.
 
-A saved field that the class lacks is preserved, so that a release which adds a field can be rolled back and forward again.
+A saved field that the class lacks is preserved, so a release that adds a field can be rolled back and forward again.
 """
 
 from __future__ import annotations
@@ -43,14 +43,14 @@ def load_fields(
     """Make saved fields the agent's state.
 
     Args:
-        agent: It runs no turn.
-        fields: By name.
+        agent: An agent with no running turn.
+        fields: The saved fields, by name.
         state_version: Version of these fields. Older ones go through the class's migrations. None: the class's own
             version.
         allowed: The right to unpickle, where a field was saved with cloudpickle.
 
     Raises:
-        RecoveryError: A field does not fit the agent's class. Nothing of that field was taken over.
+        RecoveryError: A field is incompatible with the agent's class. No part of that field was loaded.
     """
     cells = agent._cc_state.cells  # noqa: SLF001 - the agent's state is ours
     if state_version is not None:
@@ -153,7 +153,7 @@ def check_fields(
 def needs_other_code(
     agent: Agent, fields: Mapping[str, SavedField], version: int, allowed: PickleAllowed | None
 ) -> bool:
-    """Whether a class cannot decode state of its own version. Its ``restore`` does not count, since that is retried."""
+    """Whether a class cannot decode state of its own version. Errors in ``restore`` do not count: they are retried."""
     if version != agent.state_version:
         return False
     if allowed is None and any(field.serializer == "cloudpickle" for field in fields.values()):
@@ -166,7 +166,7 @@ def needs_other_code(
 
 
 def stand_in(cls: type[Agent], agent_id: str) -> Agent:
-    """An agent that only holds fields. Neither its ``__init__`` nor its ``restore`` is called."""
+    """Create a scratch agent that only holds fields. Neither its ``__init__`` nor its ``restore`` is called."""
     agent = cls.__new__(cls)
     agent.id = AgentId(agent_id)
     state = agent._cc_state  # noqa: SLF001 - the agent's state is ours
@@ -184,7 +184,8 @@ def needs_turn(agent: Agent, saved: int) -> bool:
     Raises:
         RecoveryError: A migration is missing.
     """
-    steps, code = agent.__cleancut_migrations__, agent.state_version
+    steps = agent.__cleancut_migrations__
+    code = agent.state_version
     check_version(agent.id, saved, code, steps)
     return any(inspect.iscoroutinefunction(steps[version]) for version in range(saved, code))
 
@@ -215,14 +216,14 @@ def upgraded(
 async def upgraded_in_turn(
     agent: Agent, fields: Mapping[str, SavedField], saved: int, allowed: PickleAllowed | None, ctx: Context
 ) -> Mapping[str, SavedField]:
-    """As `upgraded`, with migrations that await. What they raise is raised as it is, as from a handler."""
+    """Like `upgraded`, but migrations may await. Their errors propagate unwrapped, as a handler's do."""
     steps = agent.__cleancut_migrations__
     check_version(agent.id, saved, agent.state_version, steps)
     state = _plain_state(agent, fields, allowed)
     for version in range(saved, agent.state_version):
         step = steps[version]
-        given = step(state, ctx) if len(inspect.signature(step).parameters) > 1 else step(state)
-        state = checked_state(agent.id, version, await given if inspect.iscoroutinefunction(step) else given)
+        result = step(state, ctx) if len(inspect.signature(step).parameters) > 1 else step(state)
+        state = checked_state(agent.id, version, await result if inspect.iscoroutinefunction(step) else result)
     return _saved_fields(agent, state, fields)
 
 
@@ -233,13 +234,14 @@ def _plain_state(agent: Agent, fields: Mapping[str, SavedField], allowed: Pickle
 
 def _saved_fields(agent: Agent, state: dict[str, Any], before: Mapping[str, SavedField]) -> dict[str, SavedField]:
     cells = agent._cc_state.cells  # noqa: SLF001 - the agent's state is ours
-    # The author of a migration need not know what an undone release has left behind.
+    # Migrations need not handle the fields that a rolled-back release left behind.
     leftovers = {name for name, field in before.items() if field.preserved and name not in cells}
     state = {name: value for name, value in state.items() if name not in leftovers}
     unclaimed = sorted(name for name in state if name not in cells)
     if unclaimed:
         raise RecoveryError(
-            f"agent {agent.id}: after its migrations the state has {', '.join(unclaimed)}, and the class has no such field"
+            f"agent {agent.id}: after its migrations the state has {', '.join(unclaimed)}, "
+            "and the class has no such field"
         )
     return {name: _saved_field(agent.id, cells[name], value) for name, value in state.items()}
 

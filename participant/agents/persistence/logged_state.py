@@ -1,9 +1,9 @@
-"""An agent's state as the log of turns has it, without the agent's class. Pure.
+"""Encodes an agent's state for the turn log, and replays logged changes without the agent's class. No I/O.
 
-A logged turn holds only what it has changed. Those changes mean something only on the state that the turn was made on: 2 more
-in a balance of euros is not 2 more in cents. So the first turn on a state that no epoch has, because it comes from
-``__init__`` or from a migration, logs that state, too (`committed_state`). Code with another state version applies the
-changes to the saved bytes (`OldFields`), and migrates afterwards.
+A logged turn holds only its changes, which are meaningful only on the state that the turn started from: a balance in
+euros is not a balance in cents. So the first turn on a state that is in no epoch, because it comes from ``__init__``
+or a migration, logs that state too (`committed_state`). Code with another state version applies the changes to the
+saved bytes (`OldFields`), and migrates afterwards.
 """
 
 from __future__ import annotations
@@ -44,13 +44,14 @@ def committed_state(agent: Agent) -> bytes:
 def committed_fields(agent: Agent, bytes_max: float = float("inf")) -> dict[str, SavedField] | None:
     """The encoded fields from before the open turn; None if they have more than `bytes_max`."""
     fields = dict(agent._cc_state.unknown)  # noqa: SLF001 - the agent's state is ours
-    room = bytes_max - sum(len(segment) for field in fields.values() for segment in field.segments)
-    if room < 0:
+    remaining = bytes_max - sum(len(segment) for field in fields.values() for segment in field.segments)
+    if remaining < 0:
         return None
     for name, cell in agent._cc_cells.items():  # noqa: SLF001 - the agent's state is ours
         pieces = []
         for piece in _pieces(cell):
-            if (room := room - len(piece)) < 0:
+            remaining -= len(piece)
+            if remaining < 0:
                 return None
             pieces.append(piece)
         fields[name] = SavedField(cell.shape, cell.serializer, [b"".join(pieces)] if pieces else [])
@@ -58,7 +59,7 @@ def committed_fields(agent: Agent, bytes_max: float = float("inf")) -> dict[str,
 
 
 def _pieces(cell: Any) -> Iterator[bytes]:  # noqa: ANN401 - any cell
-    """The bytes of a field's one segment; none: it was never set."""
+    """Yield a field's encoding as one segment, in pieces. Yields nothing if the field was never set."""
     if isinstance(cell, KeyedState):
         yield container_header(len(cell.data), is_map=False)
         for key, stored in cell.data.items():
@@ -79,12 +80,12 @@ class OldFields:
     def __init__(self, state: OldState) -> None:
         self._state = state
         self._values: dict[str, tuple[bytes | Blocks | split.Split, bool]] = {}
-        """Those that have changed: the value, and whether its blocks are maps."""
+        """The changed value fields: the value, and whether its blocks are maps."""
         self._keyed: dict[str, dict[object, bytes]] = {}
-        """Those that have changed: key -> the encoded pair."""
+        """The changed keyed fields: each key with its encoded key-value pair."""
 
     def apply(self, change: Change) -> None:
-        """Raises `KeyError` if there is no such field, and what decoding raises."""
+        """Apply one logged change. Raises `KeyError` for an unknown field, and passes decoding errors on."""
         name, payload, how = change
         if name == UNDO_FIELD and name not in self._state.fields:
             return
@@ -114,11 +115,11 @@ class OldFields:
         for segment in segments:
             for key, value in _pairs(segment):
                 pairs[hashable(decode_value(bytes(key), name))] = b"".join((b"\x92", key, value))
-        for gone in decode_keys(removed, name):
-            pairs.pop(hashable(gone), None)
+        for removed_key in decode_keys(removed, name):
+            pairs.pop(hashable(removed_key), None)
 
     def state(self) -> OldState:
-        """With all changes so far."""
+        """The state with all changes applied so far."""
         fields = dict(self._state.fields)
         for name, pairs in self._keyed.items():
             segment = b"".join((container_header(len(pairs), is_map=False), *pairs.values()))

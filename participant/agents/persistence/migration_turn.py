@@ -1,4 +1,4 @@
-"""Migrations that await, or have raised, run as the agent's first turn. So they may take steps and are tried again. Pure.
+"""Runs migrations that await, or that raised, as the agent's first turn, so they can take steps and be retried.
 
 The old state travels in the message of that turn, and the agent's fields keep their defaults until it commits. So
 epochs and logs keep the old state like any message that waits, and corrected code finds it after a restart.
@@ -53,7 +53,7 @@ def load_at_once(agent: Agent, fields: Mapping[str, SavedField], version: int, a
 def migration_message(
     agent: AgentId, lineage: str, version: int, fields: Mapping[str, SavedField]
 ) -> tuple[Envelope, bytes]:
-    """The message for which an agent migrates this state. The same state gives the same id, so steps are done once."""
+    """The message that triggers the migration. The same state gives the same id, so its steps run only once."""
     body = msgspec.msgpack.encode(OldState(version, dict(fields)))
     identity = blake3(f"{MIGRATION_TYPE}\0{lineage}\0".encode()).update(body).digest(length=MESSAGE_ID_BYTES)
     envelope = Envelope(identity, agent, agent, MIGRATION_TYPE, 1, body)
@@ -61,12 +61,12 @@ def migration_message(
 
 
 def migration_handler(allowed: PickleAllowed | None) -> Handler:
-    """The handler of that message. `allowed` is the right to unpickle the old state."""
+    """The handler for a `migration_message`. `allowed` is the permission to unpickle the old state."""
 
     async def migrate(agent: Agent, ctx: Context, old: OldState) -> None:
         fields = await upgraded_in_turn(agent, old.fields, old.version, allowed, ctx)
         ctx.check_open()
-        # A stand-in checks and decodes the result. The agent gets it by ordinary writes, which commit or roll back.
+        # Validate and decode on a scratch agent. The real one gets ordinary writes, which commit or roll back.
         loaded = stand_in(type(agent), agent.id)
         load_fields(loaded, fields, None, allowed)
         for name in fields:

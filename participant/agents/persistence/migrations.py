@@ -1,4 +1,4 @@
-"""Brings saved state of an older version of an agent's class up to date, one migration for each version. Pure.
+"""Brings saved state of an older version of an agent's class up to date, one migration for each version. No I/O.
 
 ::
 
@@ -24,8 +24,8 @@ Rules:
       and values; a keyed field is a dict, and a field that was never set is missing. The migration may change it: it is
       a copy.
     * A migration runs before the agent has its state. It may run several times, and in a check that changes nothing.
-    * An ``async def`` migration may take ``ctx`` as its second argument. With one of these, the whole chain runs as the
-      agent's first turn (`participant.agents.persistence.migration_turn`). So does a chain that has raised, until it succeeds.
+    * An ``async def`` migration may take ``ctx`` as its second argument. A chain that contains one runs as the agent's
+      first turn (`participant.agents.persistence.migration_turn`). So does a chain that raised, until it succeeds.
     * There must be a migration for each version, from the epoch's to the class's. The result is checked against the
       declared types.
     * State of a later version than the class's is refused: there is no way back to older code.
@@ -71,9 +71,9 @@ class SavedField(NamedTuple):
     segments: list[bytes]
     """The data of each segment, whose chunks are joined and verified."""
     removed: bytes = b""
-    """The same for `FieldRef.removed`."""
+    """The encoded keys that were deleted from a keyed field (`FieldRef.removed`)."""
     preserved: bool = False
-    """See `FieldRef.preserved`."""
+    """The class that last saved the agent lacked this field, and kept it unchanged (`FieldRef.preserved`)."""
 
 
 def migration(from_version: int) -> Callable[[F], F]:
@@ -96,7 +96,7 @@ def migrations_of(cls: type) -> dict[int, Step]:
     Raises:
         TypeError: Two take the same version, one has the wrong arguments, or one leads beyond the class's version.
     """
-    found: dict[int, tuple[str, Step]] = {}
+    by_version: dict[int, tuple[str, Step]] = {}
     for base in reversed(cls.__mro__):
         for name, attribute in vars(base).items():
             function = attribute.__func__ if isinstance(attribute, staticmethod) else attribute
@@ -108,19 +108,21 @@ def migrations_of(cls: type) -> dict[int, Step]:
                 raise TypeError(f"{where}: versions start at 1, not {version!r}")
             if not 1 <= len(inspect.signature(function).parameters) <= 1 + inspect.iscoroutinefunction(function):
                 raise TypeError(
-                    f"{where}: a migration is a plain function of one argument, the state, or `async def` of the state and ctx"
+                    f"{where}: a migration is a plain function of one argument, the state, "
+                    "or `async def` of the state and ctx"
                 )
-            other = found.get(version)
+            other = by_version.get(version)
             if other is not None and other[0] != name:
-                raise TypeError(f"{cls.__qualname__}: {other[0]} and {name} both lead on from version {version}")
-            found[version] = (name, function)
-    highest = max(found, default=0)
+                raise TypeError(f"{cls.__qualname__}: {other[0]} and {name} both migrate from version {version}")
+            by_version[version] = (name, function)
+    highest = max(by_version, default=0)
     state_version = getattr(cls, "state_version", 1)
     if highest >= state_version:
         raise TypeError(
-            f"{cls.__qualname__}: {found[highest][0]} leads to version {highest + 1}, and state_version is {state_version}"
+            f"{cls.__qualname__}: {by_version[highest][0]} leads to version {highest + 1}, "
+            f"and state_version is {state_version}"
         )
-    return {version: step for version, (_, step) in sorted(found.items())}
+    return {version: step for version, (_, step) in sorted(by_version.items())}
 
 
 def check_version(agent: str, saved: int, code: int, known: Mapping[int, object]) -> None:
@@ -157,23 +159,23 @@ def migrate(agent: str, steps: Mapping[int, Step], state: dict[str, Any], *, sav
     for version in range(saved, code):
         step = steps[version]
         try:
-            given: Any = step(state)
+            result: Any = step(state)
         except Exception as error:
             raise MigrationFailed(
                 f"agent {agent}: the migration from version {version} to {version + 1} failed: {describe(error)}"
             ) from error
-        state = checked_state(agent, version, given)
+        state = checked_state(agent, version, result)
     return state
 
 
-def checked_state(agent: str, version: int, given: object) -> dict[str, Any]:
-    """What a migration has returned, if that is a state."""
-    if not isinstance(given, dict) or not all(isinstance(name, str) for name in given):
+def checked_state(agent: str, version: int, result: object) -> dict[str, Any]:
+    """Return a migration's result, or raise `RecoveryError` if it is not a dict of fields."""
+    if not isinstance(result, dict) or not all(isinstance(name, str) for name in result):
         raise RecoveryError(
-            f"agent {agent}: the migration from version {version} to {version + 1} gave {type(given).__name__}, not a dict of "
-            f"fields"
+            f"agent {agent}: the migration from version {version} to {version + 1} "
+            f"returned {type(result).__name__}, not a dict of fields"
         )
-    return given
+    return result
 
 
 def plain_field(agent: str, name: str, field: SavedField, allowed: PickleAllowed | None) -> Any:  # noqa: ANN401 - any value
@@ -187,7 +189,8 @@ def plain_field(agent: str, name: str, field: SavedField, allowed: PickleAllowed
     pickled = field.serializer == "cloudpickle"
     if pickled and allowed is None:
         raise RecoveryError(
-            f"agent {agent}: field {name} was saved with cloudpickle, and loading it runs code: allow_cloudpickle is off"
+            f"agent {agent}: field {name} was saved with cloudpickle, and loading it runs code: "
+            "allow_cloudpickle is off"
         )
 
     has_arrays = field.shape != "keyed" or any(arrays.MARK in segment for segment in field.segments)

@@ -1,7 +1,8 @@
-"""What shards remember for the agents that begin in them. Epochs keep these notes, and they move with the shards. Pure.
+"""Per-shard facts that apply to each on-demand agent that is created in the shard. No I/O.
 
-A note is `RENEWED`, or the name of an effect ledger that cannot be asked here (`participant.effects.reach`). An agent
-that no epoch holds may have begun before, at a host that is lost. Then only its shard knows that its steps are in doubt.
+A *note* is either `RENEWED` or the name of an unreachable effect ledger (`participant.effects.reach`). Notes are saved
+in epochs, and move with their shards. An agent that is in no epoch may still have run before, on a host that failed.
+Then only its shard's note shows that its steps are in doubt.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
 RENEWED: Final = "renewed"
-"""Agents of the shard have ended for good, so a new one may have the name of an earlier one."""
+"""Agents of the shard were deleted, so a new agent may reuse the name of an earlier one."""
 
 
 class ShardNotes:
@@ -27,14 +28,14 @@ class ShardNotes:
         """Replaced at each change, so a cut need not copy it."""
 
     def add(self, note: str, shards: Shards) -> None:
-        """Note something about these shards."""
+        """Attach a note to these shards."""
         if note != RENEWED and note not in self.all and len(self.all) >= LEDGERS_CARRIED_MAX:
             note = MANY
         if shards:
             self.all = {**self.all, note: self.all.get(note, NO_SHARDS) | shards.naming(())}
 
     def extend(self, notes: Mapping[str, Shards]) -> None:
-        """Add the notes of shards that have come."""
+        """Add the notes of shards that have moved here."""
         for note, shards in notes.items():
             self.add(note, shards)
 
@@ -47,5 +48,5 @@ class ShardNotes:
         return agent in self.all.get(RENEWED, NO_SHARDS)
 
     def ledgers(self, agent: str) -> list[str]:
-        """Effect ledgers that may know of steps of an agent that begins."""
+        """The unreachable effect ledgers that may have steps of this new agent."""
         return [note for note, shards in self.all.items() if note != RENEWED and agent in shards]

@@ -1,1 +1,1 @@
-"""The rules that make a turn replay deterministically (P11)."""
+"""The rules that make a turn replay deterministically."""

@@ -1,8 +1,9 @@
-"""What may go on while a run waits for the next sights of its trail (P11). Pure.
+"""Decides which ``asyncio.sleep`` calls may finish while a replay waits for its next recorded events. No I/O.
 
-A lane need not pause as it did before: a rate limit may make it wait in one run alone. Such a pause has to end, or the run
-gets no further. But a pause that has lost a race is not in the trail either, and must not win this time. Nor must a step
-begin that a pause had kept out. So only the lanes that are *behind* go on.
+A *lane* is the handler or one of its tasks, and a *pause* is an ``asyncio.sleep`` in a lane. A replay may pause where
+the original run did not, for example because of a rate limit. That pause must end, or the replay is stuck. But a pause
+that lost a race is not in the replay history either, and must not win this time, or start a step that it had prevented.
+So only the lanes that are *behind*, which the replay is waiting for, may continue.
 """
 
 from __future__ import annotations
@@ -22,24 +23,29 @@ def lanes_behind(missing: Collection[Position], left: Mapping[Position, Made]) -
     """The lanes that the run waits for, as far as that is known.
 
     Args:
-        missing: The next sights that have not come. If there are none, the run has made too few calls.
-        left: The calls of earlier runs to which this one has not come, in their order.
+        missing: The next recorded events that have not occurred. If empty, the replay has made too few calls.
+        left: The recorded calls that the replay has not reached, in order.
     """
     wanted = missing or ([next(iter(left))] if left else [])
-    return {
-        left[of].traits.lane if of in left else of[1] for of in wanted if of in left or of[0] in {PAUSE, LIMIT, "sleep"}
-    }
+    lanes = set()
+    for position in wanted:
+        if position in left:
+            lanes.add(left[position].traits.lane)
+        elif position[0] in {PAUSE, LIMIT, "sleep"}:
+            lanes.add(position[1])  # a timer's position starts with its kind and its lane
+    return lanes
 
 
 def pauses_in_the_way(
     timers: Iterable[Position], behind: Collection[str], ahead: Container[Position], *, only_own: bool
 ) -> list[Position]:
-    """Those of the handler's timers that may end. `ahead` is what the trail still has sights of."""
-    pauses = [of for of in timers if of[0] == PAUSE]
-    # Such a pause may have the number of a later one, so it does not matter whether the trail has that.
-    if (own := [of for of in pauses if of[1] in behind]) or only_own:
+    """The handler's timers that may fire. `ahead` has the positions of the events still to be replayed."""
+    pauses = [timer for timer in timers if timer[0] == PAUSE]
+    # An extra pause may have taken the number of a later, recorded one, so `ahead` is not consulted here.
+    own = [pause for pause in pauses if pause[1] in behind]
+    if own or only_own:
         return own
-    new = [of for of in pauses if of not in ahead]
-    starters = {lane[:index] for lane in behind for index, sign in enumerate(lane) if sign in "./ "}
-    # A lane may also wait for any other, as through a queue.
-    return [of for of in new if of[1] in starters] or new
+    unrecorded = [pause for pause in pauses if pause not in ahead]
+    ancestors = {lane[:index] for lane in behind for index, char in enumerate(lane) if char in "./ "}
+    # Prefer the lanes that start the missing ones. But a lane may wait for any other, for example through a queue.
+    return [pause for pause in unrecorded if pause[1] in ancestors] or unrecorded

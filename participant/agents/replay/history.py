@@ -1,17 +1,19 @@
-"""The trail of a turn: the calls that it made, and what it saw in which order (P11). Pure.
+"""The replay history of a turn: the calls that it made, and the events that it observed, in order. No I/O.
 
-A handler is plain asyncio. Which way it takes depends on the ends of its steps, questions and calls, on its own timers,
-and on their order. A run that follows the trail of an earlier one therefore takes the same way.
+A handler is plain asyncio. Its control flow depends on the outcomes of its steps, questions and calls, on its own
+timers, and on the order of these events. A *run* (one execution of the handler) that is given the recorded events in
+the recorded order therefore replays deterministically. Stored records call the replay history a "trail".
 
 Rules:
-    * Results are not in the trail. The journal and the effect ledger have them. Errors that they do not keep are here, and
-      the answers to reads, which would be others after a rollback.
-    * The trail is written in *pages*, each with what is new. The journal gets a page at each cut and when a run ends.
-    * The effect ledger gets a page before anything more happens outside, but only if the turn has seen something that
-      could have come otherwise. So a handler that goes straight writes none.
-    * A run that cannot come to a sight passes over it. The trail then is what this run saw.
-    * For the history, it also has the *mishaps*: steps, questions and calls that have raised, or whose wait was
-      cancelled. The journal has no end of these. No run goes by them.
+    * Results are not stored here, but in the turn's journal (saved with each epoch) and the effect ledger (never
+      rolled back). The history adds the errors that those omit, and the answers to read-only calls, which could
+      differ after a rollback.
+    * The history is written in incremental *pages*. The journal gets a page at each cut and when a run ends.
+    * The effect ledger gets a page before the next external effect, but only if the turn has observed something
+      nondeterministic. So a sequential handler writes none.
+    * A run that cannot reach an event skips it. The history then becomes what this run observed.
+    * For display only, it also records failures (``mishaps``): steps, questions and calls that raised, or whose wait
+      was cancelled. The journal has no outcome for these, and replay ignores them.
 """
 
 from __future__ import annotations
@@ -42,39 +44,39 @@ _ATTEMPTS_WRITTEN_MAX: Final = 20
 
 
 def past_after(past: int, message: Envelope) -> int:
-    """An agent's *past* is a digest of the messages whose turns have used its state, in order. It is saved with the state.
+    """Extend an agent's history digest: a digest of the messages whose turns have used its state, in order.
 
-    It tells whether a turn starts from the same state as when it ran before. After a rollback, messages may come in
-    another order. A turn then has every right to take another way.
+    It is saved with the state, and shows whether a turn starts from the same state as when it last ran. After a
+    rollback, messages may arrive in another order, and the turn may then legitimately behave differently.
     """
     return crc32(message.body, crc32(message.id, past))
 
 
 class Traits(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults=True):
-    """What tells a step or question from others of its name and intent, and in which run it was made."""
+    """Distinguishes a step or question from others with the same name and arguments, and identifies its run."""
 
     holds: bytes
     """Digest of what its function holds, as a closure or a `functools.partial` does."""
     owner: str
-    """See `participant.agents.steps.owners`."""
+    """Where its function is defined (`participant.agents.steps.owners`)."""
     lane: str
     repeatable: bool
     failures: int
     """Attempts of the turn that had failed before."""
     past: int
-    """See `past_after`."""
+    """The agent's history digest (`past_after`)."""
     heard: int
     """Digest of the turn's message, and of the answers to calls that it had got by then."""
     harmless: bool = False
     """It may be done again under any token: it is repeatable, or idempotent without asking for one."""
     objects: bytes = b""
-    """See `participant.agents.steps.objects`."""
+    """Digest of the objects that it acts on (`participant.agents.steps.objects`)."""
     named: str = ""
-    """Of a step with ``name=``: the name of its function, a space, and that function's owner."""
+    """For a step with ``name=``: the name of its function, a space, and that function's owner."""
     slot: int | None = None
     """The ordinal of the first call whose place it has taken over (`participant.agents.steps.inputs`)."""
     code: int = 0
-    """The code version that first made this call (`participant.agents.persistence.code_digest`); 0: it was not recorded."""
+    """The code version that first made this call (`participant.agents.persistence.code_digest`), or 0 if unknown."""
     recovers: bool = False
     """After an interruption its turn repeats it or asks its resolver, without a person."""
     equal_by: bytes = b""
@@ -84,7 +86,7 @@ class Traits(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaul
 
 
 class Made(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A step or question that a run has come to."""
+    """A step or question that a run has reached."""
 
     position: Position
     intent: bytes
@@ -92,32 +94,32 @@ class Made(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class Sight(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults=True):
-    """An end that the handler got, or one of its timers that fired."""
+    """A replay event: an outcome that was delivered to the handler, or one of its timers firing."""
 
     of: Position
-    """Of a timer: its kind, its lane, and its number there."""
+    """The position of the call. For a timer: its kind, its lane, and its number in that lane."""
     begun: int
-    """Calls that the turn had made by then."""
+    """How many calls the turn had made by then."""
     raced: bool = False
-    """It could have come otherwise."""
+    """The event was nondeterministic: another run could have observed something else."""
     joins: bool = False
-    """It came together with the one before: the handler did not run in between."""
+    """It is in the same batch as the previous event: the handler did not run in between."""
     error: bytes = b""
-    """See `participant.agents.steps.errors`."""
+    """The encoded error, if the call raised (`participant.agents.steps.errors`)."""
     seconds: float = 0.0
-    """For which a timer was set."""
+    """The timer's duration."""
 
 
 class Page(msgspec.Struct, array_like=True, frozen=True):
-    """What is new in a trail. Append-only: old readers skip the rest."""
+    """An increment of a replay history. Only append fields: older readers skip those that they do not know."""
 
     number: int
-    """Pages that the effect ledger has got before."""
+    """How many pages the effect ledger received before this one."""
     failures: int
     past: int
-    """Of the run that wrote it."""
+    """The history digest of the run that wrote the page."""
     first: int
-    """So many sights stay, and this page's follow."""
+    """The index at which this page's events (`sights`) replace any earlier ones."""
     sights: list[Sight]
     calls: list[Made]
     times: list[tuple[Position, int]]
@@ -126,7 +128,7 @@ class Page(msgspec.Struct, array_like=True, frozen=True):
 
 
 class _Written:
-    """How much of a trail one place has."""
+    """How much of the history has been written to one destination: the journal or the effect ledger."""
 
     __slots__ = ("calls", "mishaps", "reads", "sights", "stale", "times")
 
@@ -134,7 +136,7 @@ class _Written:
         self.sights = self.calls = self.times = self.reads = 0
         self.stale = False
         self.mishaps: dict[Position, Step] = {}
-        """Those that it lacks."""
+        """The failures that have not been written yet."""
 
 
 encode: Final = msgspec.msgpack.Encoder().encode
@@ -148,12 +150,12 @@ def owner_in(traits: bytes) -> str:
 
 
 def objects_in(traits: bytes) -> bytes:
-    """The same for its objects."""
+    """The digest of the objects in an entry's encoded traits, or empty."""
     return decode_traits(traits).objects if traits else b""
 
 
 def rests(entry: Entry) -> bool:
-    """Whether an entry has no end and needs none: its turn sleeps, was drained or is over, and it may run again."""
+    """Whether an unfinished entry needs no decision: its turn sleeps, was drained or ended, and it may run again."""
     if entry.state is not State.CLAIMED or entry.closed_after < 0 or entry.key:
         return False
     if entry.kind is Kind.QUESTION or entry.claim_id.startswith(SUSPENDED_CLAIM):
@@ -162,158 +164,166 @@ def rests(entry: Entry) -> bool:
 
 
 class Trail:
-    """The trail of one message, as one run follows and extends it.
+    """The replay history of one turn, as one run replays and extends it.
 
     Args:
         in_journal: Pages in the turn's journal, in order.
         in_ledger: Pages in the effect ledger.
         failures: Attempts that have failed, as far as the message tells.
-        past: The agent's, now.
+        past: The agent's current history digest.
     """
 
     def __init__(self, in_journal: list[Page], in_ledger: list[Page], failures: int, past: int) -> None:
         self._past = past
-        self.turn_id, self.name = b"", ""
-        """Its turn, and the name of its pages."""
+        self.turn_id = b""
+        self.name = ""
+        """The name under which the pages are stored."""
         self.sights: list[Sight] = []
         self.at = 0
-        """So many of the sights has this run seen."""
+        """How many of the events this run has observed."""
         self.ahead: dict[Position, int] = {}
-        """What the others are of, and how many of each."""
+        """The number of events still to be replayed, by position."""
         self.calls: list[Made] = []
-        """Of two at one position, the later one counts."""
+        """If two calls have the same position, the later one counts."""
         self.errors: dict[Position, bytes] = {}
-        """That earlier runs have seen."""
+        """The errors that earlier runs observed."""
         self.failures = failures
         self.pages = 0
         self.due = False
-        """The effect ledger must get a page before anything more happens outside."""
+        """A page must be written to the effect ledger before the next external effect."""
         self._times: dict[Position, int] = {}
         self._timed: list[tuple[Position, int]] = []
         self.reads: dict[bytes, bytes] = {}
         """Encoded answers, by the id and the content of their requests."""
         self.mishaps: dict[Position, Step] = {}
-        self._journal, self._ledger = _Written(), _Written()
+        self._journal = _Written()
+        self._ledger = _Written()
         self._journal_pages = 0
         self._whole: list[Sight] | None = None
-        """The sights before any was passed over."""
+        """The events as they were before any was skipped."""
         if in_journal or in_ledger:
             self._read(in_journal, sorted(in_ledger, key=lambda page: page.number))
 
     def _read(self, in_journal: list[Page], in_ledger: list[Page]) -> None:
         known = in_journal[-1].number if in_journal else 0
-        newer = bool(in_ledger) and in_ledger[-1].number >= known
+        ledger_is_newer = bool(in_ledger) and in_ledger[-1].number >= known
         calls: dict[Position, Made] = {}
-        for page in (*in_journal, *in_ledger) if newer else (*in_ledger, *in_journal):
+        for page in (*in_journal, *in_ledger) if ledger_is_newer else (*in_ledger, *in_journal):
             self.sights[page.first :] = page.sights
-            calls.update((made.position, made) for made in page.calls)
+            calls.update((call.position, call) for call in page.calls)
             self._times.update(page.times)
             self.reads.update(page.reads)
             self.mishaps.update(page.mishaps)
             self.failures = max(self.failures, page.failures)
-        self.pages = in_ledger[-1].number + 1 if newer else known
-        self.calls, self._timed = list(calls.values()), list(self._times.items())
-        self._journal.mishaps, self._ledger.mishaps = {**self.mishaps}, {**self.mishaps}
-        self.ahead = dict(Counter(sight.of for sight in self.sights))
-        self.errors = {sight.of: sight.error for sight in self.sights if sight.error}
+        self.pages = in_ledger[-1].number + 1 if ledger_is_newer else known
+        self.calls = list(calls.values())
+        self._timed = list(self._times.items())
+        self._journal.mishaps = {**self.mishaps}
+        self._ledger.mishaps = {**self.mishaps}
+        self.ahead = dict(Counter(event.of for event in self.sights))
+        self.errors = {event.of: event.error for event in self.sights if event.error}
         # The journal may know more than the ledger, or the agent may have come to another ledger.
-        # The error of a step in doubt must outlast a crash, since people decide by it.
-        courses = filter(None, (each.course for each in self.mishaps.values()))
-        doubts = any(each.how == IN_DOUBT and each.runs <= _ATTEMPTS_WRITTEN_MAX for each in courses)
-        self.due = not newer and bool(
-            self.pages or self._times or self.reads or doubts or any(sight.raced for sight in self.sights)
+        # The error of a step in doubt must survive a crash, because operators base their decision on it.
+        courses = filter(None, (step.course for step in self.mishaps.values()))
+        doubts = any(course.how == IN_DOUBT and course.runs <= _ATTEMPTS_WRITTEN_MAX for course in courses)
+        self.due = not ledger_is_newer and bool(
+            self.pages or self._times or self.reads or doubts or any(event.raced for event in self.sights)
         )
 
-    # --- following it -------------------------------------------------------------------------------------------------
+    # --- replaying ----------------------------------------------------------------------------------------------------
 
     def batch(self) -> list[Sight]:
-        """The sights that come next, together; none: this run has come to the end of the trail."""
+        """The next batch of events to deliver together. Empty once the replay is complete."""
         end = self.at + 1
         while end < len(self.sights) and self.sights[end].joins:
             end += 1
         return self.sights[self.at : end]
 
-    def follow(self, sight: Sight) -> None:
-        """The run has seen the next sight again."""
-        self._leave(sight)
+    def follow(self, event: Sight) -> None:
+        """Advance past the next event, which the run has replayed."""
+        self._leave(event)
         self.at += 1
 
     def pass_over(self, missing: Iterable[Sight]) -> None:
-        """The run does not come to these sights of the next batch."""
+        """Skip these events of the next batch, which the run cannot reach."""
         self._whole = self._whole or list(self.sights)
-        gone, batch = {id(sight) for sight in missing}, self.batch()
-        for sight in batch:
-            if id(sight) in gone:
-                self._leave(sight)
-        self.sights[self.at : self.at + len(batch)] = _without(batch, lambda sight: id(sight) in gone)
+        skipped = {id(event) for event in missing}
+        batch = self.batch()
+        for event in batch:
+            if id(event) in skipped:
+                self._leave(event)
+        self.sights[self.at : self.at + len(batch)] = _without(batch, lambda event: id(event) in skipped)
         self._changed(self.at)
 
-    def add(self, sight: Sight) -> None:
-        """The run has seen something new."""
+    def add(self, event: Sight) -> None:
+        """Record a new event."""
         if self.at < len(self.sights):
             self._changed(self.at)
-        self.sights.insert(self.at, sight)
+        self.sights.insert(self.at, event)
         self.at += 1
-        self.due = self.due or sight.raced
+        self.due = self.due or event.raced
 
-    def time(self, of: Position, first: int) -> int:
-        """The time that was noted here before. If there is none, `first` is noted."""
-        if of not in self._times:
-            self._times[of] = first
-            self._timed.append((of, first))
+    def time(self, position: Position, first: int) -> int:
+        """The time recorded at this position. If there is none, record and return `first`."""
+        if position not in self._times:
+            self._times[position] = first
+            self._timed.append((position, first))
             self.due = True
-        return self._times[of]
+        return self._times[position]
 
     def has_read(self, request: bytes, answer: bytes) -> None:
-        """Note the answer to a read."""
+        """Record the answer to a read-only call."""
         if request not in self.reads:
             self.reads[request] = answer
             self.due = True
 
-    def mishap(self, of: Position, step: Step) -> None:
-        """Note what has become of a step, question or call."""
-        step = followed(self.mishaps.get(of), step)
-        self.mishaps[of] = self._journal.mishaps[of] = self._ledger.mishaps[of] = step
+    def mishap(self, position: Position, step: Step) -> None:
+        """Record that a step, question or call raised or was cancelled."""
+        step = followed(self.mishaps.get(position), step)
+        self.mishaps[position] = self._journal.mishaps[position] = self._ledger.mishaps[position] = step
         self._journal.stale = True
         self.due = self.due or step.course is None or step.course.runs <= _ATTEMPTS_WRITTEN_MAX
 
     def has_slept(self) -> bool:
         """Whether a run has begun a ``ctx.sleep``."""
-        return any(of[0] == "sleep" for of in self._times)
+        return any(position[0] == "sleep" for position in self._times)
 
     def failed(self, forget: Callable[[Sight], bool]) -> None:
-        """The attempt has failed. The next one does not see again what has made it fail."""
+        """Record a failed attempt, and drop the events that `forget` selects, so that the retry can succeed."""
         self.sights[: self.at] = _without(self.sights[: self.at], forget)
-        self.at, self.failures = 0, self.failures + 1
+        self.at = 0
+        self.failures = self.failures + 1
         self._changed(0)
 
-    def replace_last(self, of: Position) -> None:
-        """The next run sees this in place of the last thing that this one has seen."""
+    def replace_last(self, position: Position) -> None:
+        """Replace the last observed event, and any after it, with one at this position."""
         self.at -= 1
-        self.sights[self.at :] = [Sight(of, self.sights[self.at].begun, raced=True)]
+        self.sights[self.at :] = [Sight(position, self.sights[self.at].begun, raced=True)]
         self._changed(self.at)
         self.due = True
 
     def parked(self) -> None:
-        """The turn waits for a decision. That may be to go back to the code that comes to all sights."""
+        """Restore the skipped events when the turn is parked: the operator may redeploy code that reaches them."""
         if self._whole is not None:
-            self.sights, self.at = self._whole, 0
+            self.sights = self._whole
+            self.at = 0
             self._changed(0)
 
-    def _leave(self, sight: Sight) -> None:
-        self.ahead[sight.of] -= 1
-        if not self.ahead[sight.of]:
-            del self.ahead[sight.of]
+    def _leave(self, event: Sight) -> None:
+        self.ahead[event.of] -= 1
+        if not self.ahead[event.of]:
+            del self.ahead[event.of]
 
     def _changed(self, index: int) -> None:
         for written in (self._journal, self._ledger):
-            written.sights, written.stale = min(written.sights, index), True
+            written.sights = min(written.sights, index)
+            written.stale = True
         self.due = self.due or self.pages > 0
 
     # --- writing it ---------------------------------------------------------------------------------------------------
 
     def write(self, journal: dict[Position, FinishedStep], message: bytes) -> None:
-        """Add what is new to the turn's journal. A run's first page is whole, and replaces those of earlier runs."""
+        """Append a page to the turn's journal. A run's first page is complete, and replaces those of earlier runs."""
         written = self._journal
         if not written.stale and (written.sights, written.calls, written.times, written.reads) == self._lengths():
             return
@@ -328,12 +338,14 @@ class Trail:
         """The next page for the effect ledger, with its number. If it may not get there, call `lost`."""
         page = self._page(self._ledger)
         self.pages += 1
-        self.due, self._journal.stale = False, True
+        self.due = False
+        self._journal.stale = True
         return self.pages - 1, page
 
     def lost(self) -> None:
-        """The effect ledger may not have got the last page."""
-        self._ledger, self.due = _Written(), True
+        """Make the next page complete, because the effect ledger may not have received the last one."""
+        self._ledger = _Written()
+        self.due = True
         self._ledger.mishaps = {**self.mishaps}
 
     def _lengths(self) -> tuple[int, int, int, int]:
@@ -344,35 +356,37 @@ class Trail:
         new = self.sights[first:], self.calls[written.calls :], self._timed[written.times :]
         reads = list(self.reads.items())[written.reads :]
         written.sights, written.calls, written.times, written.reads = self._lengths()
-        mishaps, written.mishaps, written.stale = list(written.mishaps.items()), {}, False
+        mishaps = list(written.mishaps.items())
+        written.mishaps = {}
+        written.stale = False
         return encode(Page(self.pages, self.failures, self._past, first, *new, reads, mishaps))
 
 
 def calls_in(journal: Iterable[FinishedStep]) -> list[Made]:
-    """The calls in the trails of a turn's journal, including those inside steps."""
+    """The calls in the replay histories of a turn's journal, including those inside steps."""
     pages = (entry.result for entry in journal if entry.kind == TRAIL and entry.result)
     try:
-        return [made for page in pages for made in decode_page(page).calls]
+        return [call for page in pages for call in decode_page(page).calls]
     except msgspec.DecodeError:
-        return []  # the run that reads this trail has warned
+        return []  # the run that reads this history logs the warning
 
 
 def mishaps_in(journal: Iterable[FinishedStep]) -> dict[Position, Step]:
-    """Of the trail in a turn's journal."""
-    pages = (each.result for each in journal if each.kind == TRAIL and each.result)
+    """The failures in the replay histories of a turn's journal."""
+    pages = (entry.result for entry in journal if entry.kind == TRAIL and entry.result)
     try:
-        return {of: step for page in pages for of, step in decode_page(page).mishaps}
+        return {position: step for page in pages for position, step in decode_page(page).mishaps}
     except msgspec.DecodeError:
-        return {}  # the run that reads this trail has warned
+        return {}  # the run that reads this history logs the warning
 
 
-def _without(sights: list[Sight], gone: Callable[[Sight], bool]) -> list[Sight]:
-    """If the first of a batch goes, the next one begins the batch."""
+def _without(events: list[Sight], should_drop: Callable[[Sight], bool]) -> list[Sight]:
+    """Filter out events, keeping the batch boundaries: if a batch's first event is dropped, the next one starts it."""
     kept: list[Sight] = []
     begins = False
-    for sight in sights:
-        begins = begins or not sight.joins
-        if not gone(sight):
-            kept.append(msgspec.structs.replace(sight, joins=False) if begins and sight.joins else sight)
+    for event in events:
+        begins = begins or not event.joins
+        if not should_drop(event):
+            kept.append(msgspec.structs.replace(event, joins=False) if begins and event.joins else event)
             begins = False
     return kept

@@ -1,7 +1,7 @@
-"""The strands of a turn. Pure.
+"""Lanes: the concurrent branches of a turn, with names that are stable across replays. No I/O.
 
-The handler is the first lane, and each task that a lane starts is another one. A lane counts what it does by itself:
-its tasks, timers, looks at the clock and random numbers. So these keep their numbers, however the lanes interleave.
+The handler is the first lane, and each task that a lane starts is another one. Each lane numbers its own tasks, timers,
+clock reads and random numbers. So these keep their numbers however the lanes interleave.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _NAME_CHARS_MAX: Final = 64
 
 
 class Lane:
-    """One strand. Its name is the same whenever the turn runs: ``.2.1`` is the first task of the handler's second."""
+    """One branch of a turn. For example, ``.2.1`` is the first task that the handler's second task started."""
 
     __slots__ = ("_anchor", "_counts", "_named", "name", "random")
 
@@ -27,14 +27,14 @@ class Lane:
         self.name = name if len(name) <= _NAME_CHARS_MAX else blake3(name.encode()).hexdigest(length=12)
         self.random: Random | None = None
         self._anchor = anchor
-        """The nearest lane above that has not got its name by counting; None: this is such a lane."""
+        """The nearest ancestor that is the root or is explicitly named. None if this is such a lane."""
         self._counts: dict[str, int] = {}
         self._named: dict[str, Lane] = {}
 
-    def count(self, what: str) -> int:
-        """The next number of this kind of thing, from 0."""
-        number = self._counts.get(what, 0)
-        self._counts[what] = number + 1
+    def count(self, counter: str) -> int:
+        """The next value of this counter, from 0."""
+        number = self._counts.get(counter, 0)
+        self._counts[counter] = number + 1
         return number
 
     def task(self) -> Lane:
@@ -50,7 +50,7 @@ class Lane:
 
 
 class Lanes:
-    """The lanes of a turn that follows a commit. They count from 0 again, as in a run that starts from the handler's top."""
+    """The lanes of a turn that follows a commit. They count from 0 again, as they would in a restarted handler."""
 
     __slots__ = ("_by_name", "randoms")
 
@@ -61,17 +61,17 @@ class Lanes:
 
     def like(self, lane: Lane) -> Lane:
         """This turn's lane of the same name."""
-        found = self._by_name.get(lane.name)
-        if found is None:
+        own = self._by_name.get(lane.name)
+        if own is None:
             anchor = lane._anchor  # noqa: SLF001 - of this module
-            found = self._by_name[lane.name] = Lane(lane.name, anchor and self.like(anchor))
-        return found
+            own = self._by_name[lane.name] = Lane(lane.name, anchor and self.like(anchor))
+        return own
 
 
 OF_A_TASK: Final = "cleancut_of_a_task"
-"""An attribute of a future that a task of the turn ends. Whoever awaits it does no work of its own."""
+"""An attribute that marks a future which one of the turn's tasks completes. Awaiting it is not work in itself."""
 NO_LANE: Final = Lane("none")
-"""Of the participant's own code, while it does a step, a question or a call."""
+"""The lane of the runtime's own code while it executes a step, question or call."""
 LANE: Final[ContextVar[Lane | None]] = ContextVar("cleancut lane", default=None)
 """The lane of the running code; None: the handler's own."""
 ONE_LANE: Final[ContextVar[object]] = ContextVar("cleancut context with one lane", default=None)

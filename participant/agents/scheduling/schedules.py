@@ -1,4 +1,4 @@
-"""Reads the times that a program gives: durations, moments, keys of timers, and the schedules of `every` and `Context.every`. Pure.
+"""Parses and validates durations, points in time, timer keys and recurring schedules. No I/O.
 
 All times of day are nanoseconds since 1970.
 """
@@ -26,7 +26,7 @@ DELAY_SECONDS_MAX: Final = 100 * 366 * 24 * 3600
 _1970: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _PERIOD_NS_MIN: Final = 1_000_000
 _CORRECTION_NS: Final = 3 * 3600 * NS_PER_SECOND
-"""A clock that was set back by more than this had been wrong, so a cron expression does not wait for it."""
+"""A larger backward clock jump counts as a correction, and cron schedules do not wait for the clock to catch up."""
 _CRON_FIELDS: Final = 5
 _NICKNAMES: Final = {
     "@hourly": "0 * * * *",
@@ -41,7 +41,7 @@ _STEPPED: Final = (("second", 60), ("minute", 60), ("hour", 24), ("day", 31), ("
 _ODD_ZONES: Final = {
     r"Etc/GMT[+-][1-9].*": "has the opposite sign: Etc/GMT+1 is one hour behind UTC",
     r"EST|MST": "has no summer time",
-    r"localtime": "is another one on each machine",
+    r"localtime": "differs between machines",
 }
 
 CANCEL_TIMER_TYPE: Final = "cleancut.cancel-timer"
@@ -51,12 +51,12 @@ KEY_CHARS_MAX: Final = 1_000
 _SOME_TIME: Final = 1_800_000_000 * 10**9
 
 
-def duration_ns(what: str, duration: Any) -> int:  # noqa: ANN401 - as a handler gave it
-    """Seconds, a `timedelta` or a text such as ``"30m"``. Raises `ValueError`, which names the method `what`."""
+def duration_ns(method: str, duration: Any) -> int:  # noqa: ANN401 - as a handler gave it
+    """Convert seconds, a `timedelta` or a string such as ``"30m"``. Raises a `ValueError` that names `method`."""
     seconds = duration.total_seconds() if isinstance(duration, timedelta) else duration
     try:
         if isinstance(seconds, str):
-            seconds = read_duration_ms(what, duration) / 1000
+            seconds = read_duration_ms(method, duration) / 1000
         if 0 <= seconds <= DELAY_SECONDS_MAX:
             return round(float(seconds * NS_PER_SECOND))
     except ConfigError as error:
@@ -65,16 +65,17 @@ def duration_ns(what: str, duration: Any) -> int:  # noqa: ANN401 - as a handler
         pass
     hint = "; for a datetime there is ctx.at" if isinstance(duration, datetime) else ""
     raise ValueError(
-        f"{what}({duration!r}): the delay must be 0 to {DELAY_SECONDS_MAX} seconds, a timedelta, or a text like '2h'{hint}"
+        f"{method}({duration!r}): the delay must be 0 to {DELAY_SECONDS_MAX} seconds, a timedelta, "
+        f"or a string like '2h'{hint}"
     )
 
 
 def moment_ns(when: object, now: int) -> int:
-    """The moment of `Context.at`. Raises `ValueError`."""
+    """Convert the argument of `Context.at` to nanoseconds since 1970. Raises `ValueError`."""
     if not isinstance(when, datetime) or when.utcoffset() is None:
         raise ValueError(
             f"at({when!r}): give a datetime with a time zone, such as datetime(2030, 1, 1, 9, tzinfo=UTC); "
-            "the agent may move to a machine whose local time is another"
+            "the agent may move to a machine in another time zone"
         )
     at = _ns(when)
     if at - now > DELAY_SECONDS_MAX * NS_PER_SECOND:
@@ -94,8 +95,8 @@ def read_schedule(schedule: float | str | timedelta, zone: str | tzinfo) -> Sche
         fields = _NICKNAMES.get(bare(schedule).lower(), bare(schedule)).split() if isinstance(schedule, str) else []
         if len(fields) in {_CRON_FIELDS, _CRON_FIELDS + 1}:
             rule = " ".join(fields)
-            for doubt in _doubts(rule, name):
-                warn_of_reading(f"every({rule!r}): {doubt}")
+            for warning in _doubts(rule, name):
+                warn_of_reading(f"every({rule!r}): {warning}")
             return rule, name
         period = 0
     if period < _PERIOD_NS_MIN:
@@ -112,37 +113,37 @@ def read_schedule(schedule: float | str | timedelta, zone: str | tzinfo) -> Sche
 
 @lru_cache(1024)
 def _doubts(rule: str, zone: str) -> list[str]:
-    """Where cron does something else than people often mean."""
+    """Warnings about cron expressions and zones that often do not mean what their author intended."""
     fields = ["0", *rule.split()][-len(_STEPPED) :]
     _, minute, hour, day, month, weekday = fields
-    found = [
+    warnings = [
         f"the zone {zone} {why}; give the name of a place, such as 'Europe/Berlin'"
         for pattern, why in _ODD_ZONES.items()
         if re.fullmatch(pattern, zone)
     ]
-    for (what, size), field in zip(_STEPPED, fields, strict=True):
+    for (unit, size), field in zip(_STEPPED, fields, strict=True):
         for term, first, last, step in re.findall(r"((\*|\w+)(?:-(\w+))?/([0-9]{1,9}))", field):
             length = int(last) - int(first) + 1 if f"{first}{last}".isdecimal() and last else size
-            if int(step) > length or (int(step) > 1 and not last and (size % int(step) or what.startswith("day"))):
-                found.append(
-                    f"{term} only picks values of the field {what}, and begins anew each time that does, so the message does not come "
-                    f"every {step}; for equal gaps give a period, such as '90m' or '14d'"
+            if int(step) > length or (int(step) > 1 and not last and (size % int(step) or unit.startswith("day"))):
+                warnings.append(
+                    f"{term} only picks values of the field {unit}, and restarts when that field wraps around, so it "
+                    f"does not fire every {step}; for equal intervals give a period, such as '90m' or '14d'"
                 )
     if not day.startswith("*") and not weekday.startswith("*"):
-        found.append(
-            "it comes when the day or the day of the week fits, and not only when both do; the first Monday is MON#1"
+        warnings.append(
+            "it fires when the day or the day of the week matches, not only when both do; the first Monday is MON#1"
         )
     if minute == "*" and (hour.isdecimal() or hour.startswith("*/")):
-        found.append("it comes each minute of these hours; for once in each, write 0 as the minute")
+        warnings.append("it fires each minute of these hours; for once an hour, write 0 as the minute")
     if len(rule.split()) > _CRON_FIELDS and hour == "*" and month != "*":
-        found.append(
+        warnings.append(
             "the first of six fields is the second, and the last is neither a year nor the second; give five fields"
         )
-    return found
+    return warnings
 
 
 def this_time(schedule: Schedule, planned: int, now: int) -> int:
-    """When the message of a tick comes. A tick is early if the clock was set back, or the agent has moved."""
+    """When to deliver a schedule's message. Its timer fires early if the clock was set back or the agent moved."""
     waits = isinstance(schedule[0], str) and planned - now <= _CORRECTION_NS
     return planned if waits else min(planned, now)
 
@@ -157,7 +158,7 @@ def next_time(schedule: Schedule, last: int, now: int) -> int:
 
     start = (_1970 + timedelta(microseconds=after // 1000)).astimezone(_zone(zone))
     try:
-        # In an hour that the clocks repeat, the library may name a time of its first pass, which is over.
+        # In the repeated hour at the end of daylight saving time, the library may return a time that has passed.
         return next(at for at in map(_ns, CronSim(rule, start)) if at > after)
     except CronSimError as error:
         raise ValueError(
@@ -172,7 +173,8 @@ def _zone(name: str) -> tzinfo:
         return UTC if name == "UTC" else ZoneInfo(name)
     except (KeyError, ValueError, OSError):
         raise ValueError(
-            f"every: this machine knows no time zone {name[:80]!a}; give a name such as 'Europe/Berlin', or install tzdata"
+            f"every: this machine has no time zone {name[:80]!a}; "
+            "give a name such as 'Europe/Berlin', or install tzdata"
         ) from None
 
 
@@ -183,7 +185,7 @@ def _ns(moment: datetime) -> int:
 def checked_key(key: object) -> str:
     """Raise `ValueError` unless this can be the key of a timer."""
     if not isinstance(key, str) or not 0 < len(key) <= KEY_CHARS_MAX:
-        raise ValueError(f"the key of a timer is a text of 1 to {KEY_CHARS_MAX} characters, and not {key!r:.60}")
+        raise ValueError(f"the key of a timer must be a string of 1 to {KEY_CHARS_MAX} characters, got {key!r:.60}")
     return key
 
 
@@ -195,7 +197,7 @@ class Every(NamedTuple):
     """Type, version and body of the message."""
     key: str
     mark: str
-    """`Timer.set_by` of its timer."""
+    """A digest of this declaration, stored in its timer as `Timer.set_by`."""
 
 
 def every(
@@ -203,32 +205,35 @@ def every(
 ) -> Every | None:
     """Declare a schedule for all agents of a class.
 
-    Write ``report = every("0 9 * * 1-5", Report())`` in its body. Unlike one of `Context.every`, it follows the code: when the line is added, changed or removed, each agent's timer is, too.
-    A subclass ends it with ``report = None``.
+    Write ``report = every("0 9 * * 1-5", Report())`` in the class body. Unlike `Context.every`, it follows the code:
+    when the line is added, changed or removed, so is each agent's timer. A subclass disables it with ``report = None``.
 
     Args:
         schedule: As for `Context.every`.
         message: The same for all agents. It is encoded now.
         zone: As for `Context.every`.
-        key: Default: the attribute's name. It takes the place of a schedule that `Context.every` has set with this key.
+        key: Default: the attribute's name. It replaces a schedule that `Context.every` has set with this key.
 
     Raises:
-        ValueError: The schedule or the zone is none.
+        ValueError: The schedule or the time zone is invalid.
         Unsavable: The message cannot be saved.
     """
-    rule, content = read_schedule(schedule, zone), MessageRegistry().encode(message)
-    next_time(rule, _SOME_TIME, _SOME_TIME)  # a wrong line stops the import, and not each agent
+    rule = read_schedule(schedule, zone)
+    content = MessageRegistry().encode(message)
+    next_time(rule, _SOME_TIME, _SOME_TIME)  # so an invalid expression fails at import, not in each agent
     return Every(rule, content, "" if key is None else checked_key(key), "")
 
 
 def schedules_of(cls: type) -> dict[str, Every]:
-    """Those of a class and its bases, by key. Raises `TypeError`."""
-    found: dict[str, Every] = {}
-    for name, each in {name: each for base in reversed(cls.__mro__) for name, each in vars(base).items()}.items():
-        if type(each) is Every:
-            key = each.key or name
-            if key in found:
+    """The schedules that a class and its bases declare, by key. Raises `TypeError` for a duplicate key."""
+    schedules: dict[str, Every] = {}
+    for name, attribute in {
+        name: attribute for base in reversed(cls.__mro__) for name, attribute in vars(base).items()
+    }.items():
+        if type(attribute) is Every:
+            key = attribute.key or name
+            if key in schedules:
                 raise TypeError(f"{cls.__qualname__}: two schedules have the key {key!r}; give {name} another one")
-            digest = blake3(msgspec.msgpack.encode((key, each.schedule, each.content))).hexdigest(length=8)
-            found[key] = each._replace(key=key, mark=BY_CLASS + digest)
-    return found
+            digest = blake3(msgspec.msgpack.encode((key, attribute.schedule, attribute.content))).hexdigest(length=8)
+            schedules[key] = attribute._replace(key=key, mark=BY_CLASS + digest)
+    return schedules

@@ -1,14 +1,14 @@
-"""The timers of one agent: set, fired, replaced and cancelled. Pure.
+"""Sets, fires, replaces and cancels the timers of one agent. No I/O.
 
-A running participant and a replay of its log call the same functions, so both come to the same state.
+Live execution and log replay call the same functions, so both reach the same state.
 
 Rules:
-    * What a timer has beside its delay is in its message (`Envelope.timer`). So mailboxes, cuts and logs keep it.
-    * A turn lists its changes, and its commit makes them in order. After one with a key, no turn begins for an earlier
-      timer with that key, whether that is still to fire, in the mailbox, or waiting for its next attempt.
-    * A schedule is a timer whose turn is ours (`tick`). That sets two timers: the agent's message, and the next tick.
-      So the schedule goes on whatever becomes of the message.
-    * A change that a class makes ends only ticks. The message of a time that has come may be in the middle of its steps.
+    * A timer's metadata is in its message (`Envelope.timer`), so mailboxes, snapshots and logs preserve it.
+    * A turn collects its timer changes, and its commit applies them in order. After a change with a key, no turn starts
+      for an earlier timer with that key, whether it is pending, in the mailbox, or waiting for a retry.
+    * A schedule is a timer with an internal handler (`tick`), which sets two timers: the agent's message, and the next
+      tick. So the schedule continues whatever happens to the message.
+    * Changing a class's declared schedule cancels only ticks. A message that already fired may be in mid-step.
 """
 
 from __future__ import annotations
@@ -34,14 +34,14 @@ Change: TypeAlias = tuple[int, Envelope, bytes]
 
 
 class Keys:
-    """Finds an agent's timers by their keys, without a look at all timers or at the whole mailbox."""
+    """An index of an agent's timers by key, which avoids scanning all timers or the whole mailbox."""
 
     __slots__ = ("fired", "pending")
 
     def __init__(self) -> None:
         self.pending: dict[str, list[Pending]] = {}
         self.fired: dict[str, set[bytes]] = {}
-        """Ids of the messages that may still wait."""
+        """Ids of fired timers' messages that may still be unhandled."""
 
 
 def key_of(message: Envelope) -> str:
@@ -58,12 +58,12 @@ def ticks(host: AgentHost) -> list[tuple[Envelope, Timer]]:
     """An agent's schedules, whether they are due or not."""
     if host.timer_keys is None:
         return []
-    messages = (*(each[2] for each in host.timers), *(each[0] for each in host.unhandled()))
-    return [(each, each.timer) for each in messages if each.timer is not None and is_tick(each)]
+    messages = (*(timer[2] for timer in host.timers), *(message for message, _ in host.unhandled()))
+    return [(message, message.timer) for message in messages if message.timer is not None and is_tick(message)]
 
 
 def add(host: AgentHost, timer: Pending) -> None:
-    """Add a timer. It replaces none."""
+    """Add a timer, without replacing others that have its key."""
     insort(host.timers, timer)
     if key := key_of(timer[2]):
         _keys(host).pending.setdefault(key, []).append(timer)
@@ -89,13 +89,16 @@ def fire(host: AgentHost, now: int) -> int:
 
 
 def note_fired(host: AgentHost, message: Envelope) -> None:
-    """A message comes into the mailbox that may be a timer's."""
+    """Index a message that enters the mailbox, if it comes from a timer with a key."""
     if key := key_of(message):
         _keys(host).fired.setdefault(key, set()).add(message.id)
 
 
 def replaced(changes: Iterable[Change]) -> tuple[dict[str, bool], list[Change]]:
-    """The keys whose earlier timers a turn ends (False: only their ticks), and those of its own timers that are left at its end."""
+    """Reduce a turn's timer changes to their net effect.
+
+    Returns the keys whose earlier timers are cancelled (False: only their ticks), and the timers that remain to be set.
+    """
     keys: dict[str, bool] = {}
     left: list[Change] = []
     for change in reversed(list(changes)):
@@ -108,22 +111,24 @@ def replaced(changes: Iterable[Change]) -> tuple[dict[str, bool], list[Change]]:
 
 
 def cancel(host: AgentHost, keys: Mapping[str, bool], handled: bytes) -> int:
-    """End the timers with these keys, except the message with the id `handled`. Returns the bytes that left the mailbox."""
+    """Cancel the timers with these keys, except the message `handled`. Returns the bytes freed in the mailbox."""
     known = host.timer_keys
     if known is None:
         return 0
     fired: set[bytes] = set()
-    for key, all_ in keys.items():
+    for key, cancel_all in keys.items():
         for timer in list(known.pending.get(key, ())):
-            if all_ or is_tick(timer[2]):
+            if cancel_all or is_tick(timer[2]):
                 remove(host, timer)
-        fired |= known.fired.pop(key, set()) if all_ else {tick.id for tick, timer in ticks(host) if timer.key == key}
+        fired |= (
+            known.fired.pop(key, set()) if cancel_all else {tick.id for tick, timer in ticks(host) if timer.key == key}
+        )
     fired.discard(handled)
     return _drop(host, fired, handled) if fired else 0
 
 
 def commit(host: AgentHost, context: Context, now: int) -> tuple[list[Change], int]:
-    """Make the changes of a turn. Returns them with their delays from `now`, and the bytes that left the mailbox."""
+    """Apply a turn's timer changes. Returns them with their delays from `now`, and the bytes freed in the mailbox."""
     changes = [
         (max(0, message.timer.at - context.wall()) if message.timer and message.timer.at else delay, message, data)
         for delay, message, data in context.timers
@@ -136,11 +141,11 @@ def commit(host: AgentHost, context: Context, now: int) -> tuple[list[Change], i
 
 
 def tick(_agent: object, context: Context, _message: None) -> None:
-    """The handler of a schedule's own timer. Of the times that were missed, this is the only one that comes."""
+    """Handle a schedule's internal timer. Missed occurrences are coalesced into this one."""
     due = cast("AgentHost", context.host).mailbox[0][0]
     timer = due.timer
     assert timer is not None, "only a timer has a schedule"
-    assert timer.schedule is not None, "the host has looked"
+    assert timer.schedule is not None, "the host dispatches only ticks here"
     now = context.wall()
     at = this_time(timer.schedule, timer.at, now)
     following = next_time(timer.schedule, at, now)
@@ -165,19 +170,19 @@ def _unlist(host: AgentHost, timer: Pending) -> None:
 
 
 def _drop(host: AgentHost, messages: Container[bytes], handled: bytes) -> int:
-    """Take messages out of the mailbox and the retries, with what their failed attempts have left."""
+    """Remove messages from the mailbox and the retry queue, along with the journals of their failed attempts."""
     mailbox = host.mailbox
     # After `Context.commit`, the message of the turn stays the first.
     head = [mailbox.popleft()] if mailbox and mailbox[0][0].id == handled else []
     waiting = [*head, *host.retries.give_back(messages), *mailbox]
     mailbox.clear()
     freed = 0
-    for each in waiting:
-        if each[0].id not in messages:
-            mailbox.append(each)
+    for delivery in waiting:
+        if delivery[0].id not in messages:
+            mailbox.append(delivery)
             continue
-        freed += len(each[1])
-        host.forget_journal(each[0].turn_id)
+        freed += len(delivery[1])
+        host.forget_journal(delivery[0].turn_id)
         if host.undone is not None:
-            host.undone.turn_over(each[0].turn_id)
+            host.undone.turn_over(delivery[0].turn_id)
     return freed

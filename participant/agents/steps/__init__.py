@@ -1,4 +1,4 @@
-"""The rules of `Context.step` and `Context.ask`. Pure. Pickled state may name the public classes here."""
+"""The rules of `Context.step` and `Context.ask`. No I/O. Pickled state may name the public classes here."""
 
 from typing import TYPE_CHECKING
 

@@ -1,4 +1,7 @@
-"""Encodes what a step was called with, so that it can be compared later: intent, key and all arguments. Pure."""
+"""Encodes a step's arguments, so that a replay can compare them with the recorded ones. No I/O.
+
+The *intent* is the part of the arguments that must be the same on replay: all of them, unless ``intent=`` is given.
+"""
 
 from __future__ import annotations
 
@@ -43,22 +46,24 @@ def _hook_out(value: Any) -> Any:  # noqa: ANN401 - msgspec's hook takes and giv
 
 @functools.lru_cache(1024)
 def _has_sets(model: Any) -> bool:  # noqa: ANN401 - a pydantic class
-    waiting, seen = [model.__pydantic_core_schema__], set[int]()
+    waiting = [model.__pydantic_core_schema__]
+    seen = set[int]()
     while waiting:
-        if isinstance(each := waiting.pop(), dict | list | tuple) and id(each) not in seen:
-            seen.add(id(each))
-            if isinstance(each, dict) and each.get("type") in ("set", "frozenset"):
+        node = waiting.pop()
+        if isinstance(node, dict | list | tuple) and id(node) not in seen:
+            seen.add(id(node))
+            if isinstance(node, dict) and node.get("type") in ("set", "frozenset"):
                 return True
-            waiting += each.values() if isinstance(each, dict) else each
+            waiting += node.values() if isinstance(node, dict) else node
     return False
 
 
 def _with_sorted_sets(plain: Any, value: Any) -> Any:  # noqa: ANN401 - a model as JSON, and as Python
-    """A set of texts has another order in each process. One of numbers has not, and recorded steps rest on its order."""
+    """Sort sets, whose order varies between processes. Sets of numbers are stable, and were recorded unsorted."""
     if not isinstance(plain, dict | list) or not isinstance(value, Collection) or len(plain) != len(value):
         return plain
     if isinstance(value, set | frozenset):
-        return plain if all(type(each) in {int, float} for each in value) else sorted(plain, key=_encode)
+        return plain if all(type(item) in {int, float} for item in value) else sorted(plain, key=_encode)
     if isinstance(plain, list):
         return list(map(_with_sorted_sets, plain, value))
     if isinstance(value, dict):
@@ -77,33 +82,33 @@ def _hook_of_intents(value: Any) -> Any:  # noqa: ANN401 - as above
 
 
 _encode_intent: Final = msgspec.msgpack.Encoder(enc_hook=_hook_of_intents, order="deterministic").encode
-"""Outside of an intent an array or a protobuf message counts by its type, as it does in the entries of released versions."""
+"""Also encodes arrays and protobuf messages. Elsewhere only their type counts, to match already stored entries."""
 _encode: Final = msgspec.msgpack.Encoder(enc_hook=_hook_out, order="deterministic").encode
 """Equal values have equal encodings: the order of a dict's keys or a set's items does not count."""
 _EMPTY_PARTS: Final = _encode("parts") + _encode(())
 _NOTHING: Final = frozenset(map(_encode, (None, "", b"", (), {})))
-"""Empty values, which tell nothing apart. As a key they are mostly a mistake, such as orders that have no number yet:
-all of these would be one."""
+"""Empty values, which identify nothing. As a key they are usually a mistake: all orders that have no number yet would
+count as the same order."""
 
 
-def encoded_intent(agent: str, step: str, counts: object) -> bytes:
+def encoded_intent(agent: str, step: str, intent: object) -> bytes:
     """Encode what must be the same when the turn runs again.
 
     Raises:
         Unsavable: It cannot be compared.
     """
     try:
-        return _encode_intent(counts)
+        return _encode_intent(intent)
     except _ENCODE_ERRORS as error:
         raise Unsavable(
             agent,
             f"arguments of step {step}",
-            type_name(counts),
-            f"they could not be compared when the turn runs again ({error}); say what counts with intent=(...)",
+            type_name(intent),
+            f"the arguments cannot be compared on replay ({error}); name the identifying values with intent=(...)",
         ) from None
 
 
-def encoded_key(agent: str, what: str, key: object) -> bytes:
+def encoded_key(agent: str, label: str, key: object) -> bytes:
     """Encode a key that the agent's author gave.
 
     Raises:
@@ -114,18 +119,18 @@ def encoded_key(agent: str, what: str, key: object) -> bytes:
     try:
         encoded = _encode(key)
     except _ENCODE_ERRORS as error:
-        raise Unsavable(agent, f"key of {what}", type_name(key), str(error)) from None
+        raise Unsavable(agent, f"key of {label}", type_name(key), str(error)) from None
     if encoded in _NOTHING:
-        raise ValueError(f"agent {agent}: the key of {what} is {key!r}, which does not say which one it is")
+        raise ValueError(f"agent {agent}: the key of {label} is {key!r}, but a key must not be empty")
     if len(encoded) > EFFECT_KEY_BYTES_MAX:
         raise LimitExceeded(
-            f"agent {agent}: the key of {what} has {len(encoded)} bytes; at most {EFFECT_KEY_BYTES_MAX}"
+            f"agent {agent}: the key of {label} has {len(encoded)} bytes; at most {EFFECT_KEY_BYTES_MAX} are allowed"
         )
     return encoded
 
 
 def tells(encoded: bytes) -> bool:
-    """Whether an encoded intent tells one step from another."""
+    """Whether an encoded intent is non-empty, and so can distinguish steps."""
     return encoded not in _NOTHING
 
 
@@ -133,11 +138,11 @@ class Compared(NamedTuple):
     """Digests of what a step is called with, beside its intent."""
 
     arguments: bytes = b""
-    """See `Entry.arguments`."""
+    """Covers all arguments and bound values. Empty if the intent already covers them."""
     defaults: bytes = b""
-    """Of the defaults of a local function, which hold its values as a closure does: ``lambda city=city: ...``."""
+    """Covers a local function's defaults, which capture values like a closure: ``lambda city=city: ...``."""
     objects: bytes = b""
-    """Of all that `arguments` leaves out or counts only by its type (`participant.agents.steps.objects`)."""
+    """Covers the values that `arguments` omits or counts only by type (`participant.agents.steps.objects`)."""
 
 
 _NOTHING_BOUND: Final = Compared()
@@ -151,17 +156,17 @@ def compared(
     declared: bool,
     fixtures: Fixtures | None = None,
 ) -> Compared:
-    """Read a step's function and its arguments.
+    """Compute the digests of a step's function and arguments.
 
     Values that are bound to the function count, too: those that `functools.partial` binds, and those that a lambda
-    takes from its surroundings. Stored entries rest on how `Compared.arguments` is made, so that must not change.
+    captures. Stored entries depend on how `Compared.arguments` is computed, so that must not change.
 
     Args:
         function: The step's function.
         arguments: Arguments of the call.
         keywords: Keyword arguments of the call.
-        declared: The author said what counts (``intent=``).
-        fixtures: Those of the agent.
+        declared: Whether ``intent=`` was given.
+        fixtures: The objects that the agent held before its first message.
     """
     defaults: tuple[Any, ...] = ()
     if type(function) is FunctionType:
@@ -177,13 +182,14 @@ def compared(
     # Without ``intent=``, the intent has all that was given.
     has_more = declared or any(known for known, _ in pieces) or bool(values and not given)
     if has_more:
-        values, pieces = values + given, [*pieces, *map(_piece, given)]
+        values = values + given
+        pieces = [*pieces, *map(_piece, given)]
     digest = intent_digest(_encode([piece for _, piece in pieces])) if has_more else b""
     if has_more and pieces and not any(known for known, _ in pieces):
         digest = UNKNOWN_ARGUMENTS
     left_out = [value for value, is_object in bound if is_object and given]
     left_out += [value for value, (known, _) in zip(values, pieces, strict=True) if not known]
-    of_defaults = intent_digest(_encode([_piece(each)[1] for each in defaults])) if defaults else b""
+    of_defaults = intent_digest(_encode([_piece(default)[1] for default in defaults])) if defaults else b""
     return Compared(digest, of_defaults, digest_of((*left_out, *defaults), fixtures, code))
 
 
@@ -216,22 +222,23 @@ def without_empty_parts(encoded: bytes) -> bytes:
         return encoded
 
 
-def respelled(encoded: bytes, now: str, then: str) -> bytes:
-    """An encoded key or intent with one text in the place of another."""
+def respelled(encoded: bytes, text: str, replacement: str) -> bytes:
+    """Replace a substring in all strings of an encoded key or intent."""
 
-    def spelled(value: object) -> object:
+    def rewrite(value: object) -> object:
         if isinstance(value, str):
-            return value.replace(now, then)
+            return value.replace(text, replacement)
         if isinstance(value, bytes):
-            return value.replace(now.encode(), then.encode())
+            return value.replace(text.encode(), replacement.encode())
         if isinstance(value, dict):
-            return {spelled(key): spelled(each) for key, each in value.items()}
-        return tuple(map(spelled, value)) if isinstance(value, list | tuple) else value
+            return {rewrite(key): rewrite(item) for key, item in value.items()}
+        return tuple(map(rewrite, value)) if isinstance(value, list | tuple) else value
 
-    return msgspec.msgpack.encode(spelled(msgspec.msgpack.decode(encoded))) if now.encode() in encoded else encoded
+    return msgspec.msgpack.encode(rewrite(msgspec.msgpack.decode(encoded))) if text.encode() in encoded else encoded
 
 
 def _piece(value: object) -> tuple[bool, bytes]:
+    """Whether a value can be encoded, and its encoding or else its type's name."""
     try:
         return True, _encode(value)
     except _ENCODE_ERRORS:
@@ -242,31 +249,32 @@ def _piece(value: object) -> tuple[bool, bytes]:
 def _bound(function: Any, code: list[object]) -> Iterator[tuple[Any, bool]]:  # noqa: ANN401 - any callable
     """Values that are bound to a function, each with whether it is the object of a method.
 
-    `code` gets the functions and classes of which the step's name does not say which they are.
+    Functions and classes that the step's name does not identify are appended to `code`.
     """
-    found, seen = [function], set[int]()
-    while found:
-        each = found.pop()
-        if id(each) in seen:
+    pending = [function]
+    seen = set[int]()
+    while pending:
+        current = pending.pop()
+        if id(current) in seen:
             continue  # a function that refers to itself
-        seen.add(id(each))
-        while isinstance(each, functools.partial):
-            yield from ((value, False) for value in (*each.args, *sorted(each.keywords.items())))
-            each = each.func
-        if type(each) is FunctionType and "<" in each.__qualname__:
-            code.append(each)
-        owner = getattr(each, "__self__", None if inspect.isroutine(each) else each)
+        seen.add(id(current))
+        while isinstance(current, functools.partial):
+            yield from ((value, False) for value in (*current.args, *sorted(current.keywords.items())))
+            current = current.func
+        if type(current) is FunctionType and "<" in current.__qualname__:
+            code.append(current)
+        owner = getattr(current, "__self__", None if inspect.isroutine(current) else current)
         if not _is_code(owner):
             yield owner, True
-        cells = getattr(each, "__closure__", None) or ()
-        for name, cell in zip(each.__code__.co_freevars if cells else (), cells, strict=True):
+        cells = getattr(current, "__closure__", None) or ()
+        for name, cell in zip(current.__code__.co_freevars if cells else (), cells, strict=True):
             with contextlib.suppress(ValueError):  # not filled yet
                 if not _is_code(held := cell.cell_contents):
                     yield held, False
                     continue
-                found.append(held)
+                pending.append(held)
                 # A decorated function has given the step its name, and `super()` needs the cell with the class.
-                if held is not None and held is not getattr(each, "__wrapped__", None) and name != "__class__":
+                if held is not None and held is not getattr(current, "__wrapped__", None) and name != "__class__":
                     code.append(held)
 
 

@@ -9,7 +9,7 @@ from typing import Any
 
 @dataclass(frozen=True, slots=True)
 class Codec:
-    """For ``ctx.step(..., codec=Codec(encode, decode))``. The handler always gets what `decode` returns, the first time too.
+    """For ``ctx.step(..., codec=Codec(encode, decode))``. The handler gets the decoded value, even the first time.
 
     Attributes:
         encode: Turns the result into bytes, text or plain data; or into the savable type that its annotation names.

@@ -1,7 +1,7 @@
-"""Says how a step came to its end, from what its turn has seen and what the effect ledger has. Pure.
+"""Builds a step's `Course` for the history: how it got its outcome, and how often its function was called. No I/O.
 
-The calls of a function are counted where they begin. The count goes into the effect ledger with the step's end, and
-into the turn's trail with an error. A claim whose calls neither of them has counted makes the count a lower bound.
+Calls are counted when they start. The count is stored in the effect ledger with the step's outcome, or in the turn's
+replay history with an error. If neither has the count for some claim, as after a crash, the total is a lower bound.
 """
 
 from __future__ import annotations
@@ -22,43 +22,47 @@ if TYPE_CHECKING:
 
 
 def meet(course: Course, entry: Entry) -> None:
-    """Add what an earlier claim of the step tells. It has no end, or was released, or was settled."""
-    noted = course_in(entry.reason)
+    """Merge an earlier claim of the step into `course`. The claim is unfinished, released or settled."""
+    stored = course_in(entry.reason)
     if entry.settled:
-        course.by = "" if noted is None else noted.by
+        course.by = "" if stored is None else stored.by
         course.decision = "happened" if entry.state is State.DONE else "did-not-happen"
-    elif noted is not None:
-        course.runs, course.exact, course.by, course.decision = noted.runs, noted.exact, noted.by, noted.decision
+    elif stored is not None:
+        course.runs = stored.runs
+        course.exact = stored.exact
+        course.by = stored.by
+        course.decision = stored.decision
         course.claim = entry.claim_id
     course.exact = course.exact and course.claim == entry.claim_id
 
 
 def at_end(seen: Course | None, entry: Entry, incarnation: int, *, own: bool) -> Course:
-    """The course of a step or question that has its end.
+    """The course of a finished step or question.
 
     Args:
-        seen: What its turn has seen of it.
-        entry: Has the end.
-        incarnation: The cluster's, now.
-        own: The entry was made for this turn.
+        seen: What the running turn has observed of it.
+        entry: The effect ledger's entry, with the outcome.
+        incarnation: The cluster's current incarnation.
+        own: Whether the entry was created for this turn.
     """
-    noted = None if entry.state is State.FAILED else course_in(entry.reason)
+    stored = None if entry.state is State.FAILED else course_in(entry.reason)
     if seen is not None and seen.claim == entry.claim_id and not entry.settled:
-        return noted or replace(seen.final(), how=RAN)  # a failure has no room for notes
+        return stored or replace(seen.final(), how=RAN)  # a failed entry's `reason` holds the error, not a course
     if seen is not None and entry.settled:
-        course = replace(seen, how=SETTLED, incarnation=incarnation if noted is None else noted.incarnation)
+        course = replace(seen, how=SETTLED, incarnation=incarnation if stored is None else stored.incarnation)
         meet(course, entry)
-        noted, own = course.final(), own or seen.how == IN_DOUBT
-    elif noted is None and entry.kind is Kind.QUESTION:
-        noted = Course(ANSWERED if entry.state is State.DONE else EXPIRED, incarnation)
-    if noted is None:
+        stored = course.final()
+        own = own or seen.how == IN_DOUBT
+    elif stored is None and entry.kind is Kind.QUESTION:
+        stored = Course(ANSWERED if entry.state is State.DONE else EXPIRED, incarnation)
+    if stored is None:
         return Course(RECORDED, exact=False)
-    return noted if own else noted.recorded()
+    return stored if own else stored.recorded()
 
 
 def errors_of_doubts(entries: Collection[Entry]) -> dict[bytes, str]:
-    """Claim -> what its last call has raised, as far as the trails among these entries tell."""
-    turns = {each.message_id for each in entries if each.kind is Kind.STEP and each.state is State.CLAIMED}
-    pages = (finished_of(each) for each in entries if each.kind is Kind.TRAIL and each.message_id in turns)
+    """Map claim ids to the last error of their step, according to the replay history pages among these entries."""
+    turns = {entry.message_id for entry in entries if entry.kind is Kind.STEP and entry.state is State.CLAIMED}
+    pages = (finished_of(entry) for entry in entries if entry.kind is Kind.TRAIL and entry.message_id in turns)
     steps = (step for page in pages for step in mishaps_in([page]).values())
-    return {each.course.claim: each.reason for each in steps if each.course and each.state == "failed"}
+    return {step.course.claim: step.reason for step in steps if step.course and step.state == "failed"}

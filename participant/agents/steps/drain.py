@@ -1,4 +1,4 @@
-"""The rules of a drain: which steps may still start while their agent is being handed over (P16). Pure.
+"""The rules of a drain: which steps may still start while their agent is being handed over. No I/O.
 
 A step that is interrupted may be in doubt, and a step that was never claimed cannot be. So a drain lets running steps
 finish, and suspends each turn before its next claim. The next owner replays the turn up to that point.

@@ -1,8 +1,8 @@
-"""Records an error that a handler has seen, and makes it again for a later run. Pure.
+"""Serializes an exception that a handler has seen, and reconstructs it for a replay. No I/O.
 
-It comes back as its own class if the program has imported that, else as its nearest base. Nothing is imported by a stored
-name, and no constructor of the error runs. It has its text, its cause, and those arguments and attributes that can be saved.
-No type is declared for these, so each is recorded with the name of its class.
+The exception is rebuilt as its own class if that is loaded, or else as its nearest loaded base. A stored name never
+causes an import, and the exception's constructor is not run. It keeps its message, its cause, and those arguments and
+attributes that can be saved. These have no declared types, so each is recorded with the name of its class.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
 _Room: TypeAlias = "Iterator[int]"
-"""Counts the parts that were looked at, since errors may refer to each other."""
+"""Counts the visited values to bound the traversal, since errors may refer to each other."""
 
 _RELEASED_IN: Final = {
     "participant.clients.blocking_client": "participant.runtime.blocking_client",
@@ -55,13 +55,13 @@ _SHOWS_INPUT: Final = "input_value="
 
 class _Recorded(msgspec.Struct, array_like=True, frozen=True):
     classes: list[str]
-    """Its own first, then its bases."""
+    """The exception's class, followed by its bases."""
     text: str
     arguments: list[Any] | None
     """None: one of them cannot be saved."""
     attributes: dict[str, Any]
     members: list[_Recorded]
-    """Of an exception group."""
+    """The members of an exception group."""
     cause: Any = None
 
 
@@ -69,20 +69,20 @@ _decode: Final = msgspec.msgpack.Decoder(_Recorded).decode
 
 
 def encode_error(error: BaseException) -> bytes:
-    """The error as it is recorded."""
+    """Serialize an exception."""
     return msgspec.msgpack.encode(_recorded(error, itertools.count(), _DEPTH_MAX))
 
 
 def decode_error(data: bytes) -> Exception:
-    """An error like the one that was recorded."""
+    """Reconstruct an exception from `encode_error`."""
     return _made(_decode(data))
 
 
 def stored_module(thing: object) -> str:
     """The module of a class or function, as recorded steps name it.
 
-    A public class of ours keeps the one in which it was released. Otherwise a step such as ``lambda: client.call(order)``
-    would count as another one after an upgrade.
+    A public Cleancut class keeps the module in which it was released. Otherwise a step such as
+    ``lambda: client.call(order)`` would count as a different step after an upgrade.
     """
     module = getattr(thing, "__module__", "")
     return _RELEASED_IN.get(module, module) if isinstance(module, str) else str(module)
@@ -93,72 +93,78 @@ def class_name(cls: type) -> str:
     module = stored_module(cls)
     if module == "__main__":
         main = sys.modules[module]
-        spec, file = getattr(main, "__spec__", None), getattr(main, "__file__", None)
+        spec = getattr(main, "__spec__", None)
+        file = getattr(main, "__file__", None)
         module = spec.name if spec is not None else PurePath(file).stem if file else module
     return f"{module}:{cls.__qualname__}"
 
 
 def classes_named(name: str, base: type) -> list[type]:
-    """Subclasses of `base` with this name that the program has. Of a class that was defined again, the newest comes first."""
+    """The loaded subclasses of `base` with this name. If a class was redefined, the newest comes first."""
     module, _, qualified = name.partition(":")
-    waiting, seen, found = [base], {id(base)}, []
+    waiting = [base]
+    seen = {id(base)}
+    matches = []
     while waiting:
         cls = waiting.pop()
         if cls.__qualname__ == qualified and (cls.__module__ == module or class_name(cls) == name):
-            found.append(cls)
+            matches.append(cls)
         subclasses: list[type] = type.__subclasses__(cls)
-        below = [each for each in subclasses if id(each) not in seen]
-        seen.update(map(id, below))
-        waiting += below
-    return found
+        unseen = [subclass for subclass in subclasses if id(subclass) not in seen]
+        seen.update(map(id, unseen))
+        waiting += unseen
+    return matches
 
 
-def _recorded(error: BaseException, room: _Room, depth: int) -> _Recorded:
-    def kept(value: object) -> object:
-        return _kept(value, room, depth)
+def _recorded(error: BaseException, visited: _Room, depth: int) -> _Recorded:
+    def pack(value: object) -> object:
+        return _kept(value, visited, depth)
 
     members = error.exceptions[:_MEMBERS_MAX] if isinstance(error, BaseExceptionGroup) and depth else ()
     text = error.message if isinstance(error, BaseExceptionGroup) else _text(error) or ""
-    arguments = _LOST if members else kept(list(error.args))
+    arguments = _LOST if members else pack(list(error.args))
     attributes = {}
     for name, value in _attributes(error).items():
-        if (saved := kept(value)) is not _LOST:
+        if (saved := pack(value)) is not _LOST:
             attributes[name] = saved
         elif hasattr(value, "__dict__") and not name.startswith("_"):
             # Only numbers, since the texts of a request or a response may be secrets.
-            numbers = {key: each for key, each in vars(value).items() if not key.startswith("_") and _is_number(each)}
-            if (saved := kept(numbers)) is not _LOST:
+            numbers = {key: item for key, item in vars(value).items() if not key.startswith("_") and _is_number(item)}
+            if (saved := pack(numbers)) is not _LOST:
                 attributes[name] = _tagged(_NUMBERS, [type(value).__qualname__, saved])
     if _is_validation_error(type(error)):
-        attributes = {"title": cast("Any", error).title, "lines": [_line(each, text, kept) for each in _lines(error)]}
-    cause = kept(error.__cause__)
+        attributes = {"title": cast("Any", error).title, "lines": [_line(line, text, pack) for line in _lines(error)]}
+    cause = pack(error.__cause__)
     return _Recorded(
         _ancestry(type(error)),
         text[:_TEXT_CHARS_MAX].encode(errors="backslashreplace").decode(),
         None if arguments is _LOST else cast("list[Any]", arguments),
         attributes,
-        [_recorded(each, room, depth - 1) for each in members],
+        [_recorded(member, visited, depth - 1) for member in members],
         None if cause is _LOST else cause,
     )
 
 
 def _ancestry(cls: type) -> list[str]:
-    return [class_name(each) for each in cls.__mro__ if issubclass(each, Exception)]
+    return [class_name(base) for base in cls.__mro__ if issubclass(base, Exception)]
 
 
 def _attributes(error: BaseException) -> dict[str, object]:
-    """Also those in slots, where the built-in classes have theirs. ``obj`` is whatever has lacked an attribute."""
+    """An exception's attributes, including slots. ``obj``, the subject of an `AttributeError`, is skipped."""
     slots = (
-        name for cls in type(error).__mro__ for name, each in vars(cls).items() if type(each) is MemberDescriptorType
+        name
+        for cls in type(error).__mro__
+        for name, member in vars(cls).items()
+        if type(member) is MemberDescriptorType
     )
-    found = {
+    values = {
         name: getattr(error, name, None) for name in slots if name not in {"obj", "exceptions"} and name[:2] != "__"
     }
-    return {name: value for name, value in found.items() if value is not None or _has_slot(error, name)} | vars(error)
+    return {name: value for name, value in values.items() if value is not None or _has_slot(error, name)} | vars(error)
 
 
 def _has_slot(error: BaseException, name: str) -> bool:
-    """Whether a slot that a class in Python declares is filled. The built-in ones read as None when they are empty."""
+    """Whether a slot that is declared in Python is set. Built-in slots read as None when they are unset."""
     return hasattr(error, name) and any(name in vars(cls).get("__slots__", ()) for cls in type(error).__mro__)
 
 
@@ -169,31 +175,31 @@ def _is_number(value: object) -> bool:
 # --- values -----------------------------------------------------------------------------------------------------------
 
 
-def _kept(value: object, room: _Room, depth: int) -> Any:  # noqa: ANN401 - what msgpack takes
+def _kept(value: object, visited: _Room, depth: int) -> Any:  # noqa: ANN401 - what msgpack takes
     """A value in the form in which it is recorded; `_LOST`: it cannot be saved, or is too large."""
     try:
-        saved = _packed(value, room, depth)
+        saved = _packed(value, visited, depth)
         size = len(msgspec.msgpack.encode(saved))
     except Exception:  # noqa: BLE001 - any value, with any code of its own
         return _LOST
     return saved if size <= _VALUE_BYTES_MAX else _LOST
 
 
-def _packed(value: Any, room: _Room, depth: int) -> Any:  # noqa: ANN401 - as above
+def _packed(value: Any, visited: _Room, depth: int) -> Any:  # noqa: ANN401 - as above
     cls = type(value)
     if cls in _PLAIN:
         return value
     if cls is PrintedId:
         return bytes(value)
-    if next(room) > _PARTS_MAX or depth <= 0:
+    if next(visited) > _PARTS_MAX or depth <= 0:
         raise OverflowError
     if cls is _Numbers:
         raise TypeError  # it is recorded by its numbers again
     if cls in _COLLECTIONS.values() or cls is list:
-        items = [_packed(each, room, depth - 1) for each in (value.items() if cls is dict else value)]
+        items = [_packed(item, visited, depth - 1) for item in (value.items() if cls is dict else value)]
         return items if cls is list else _tagged(cls.__name__, items)
     if isinstance(value, Exception):
-        return _tagged(_ERROR, msgspec.msgpack.encode(_recorded(value, room, depth - 1)))
+        return _tagged(_ERROR, msgspec.msgpack.encode(_recorded(value, visited, depth - 1)))
     data = str(value) if isinstance(value, PurePath) else Schema(cls).encode(value, "", "")
     return _tagged(class_name(cls), data)
 
@@ -203,7 +209,7 @@ def _tagged(tag: str, data: object) -> msgspec.msgpack.Ext:
 
 
 def _unpacked(saved: Any) -> Any:  # noqa: ANN401 - any value
-    """Raises if the program does not have the value's class, or that has changed."""
+    """Decode a recorded value. Raises if its class is not loaded, or has changed."""
     if type(saved) is list:
         return list(map(_unpacked, saved))
     if type(saved) is not msgspec.msgpack.Ext:
@@ -216,7 +222,7 @@ def _unpacked(saved: Any) -> Any:  # noqa: ANN401 - any value
     if tag == _NUMBERS:
         return _Numbers(data[0], _unpacked(data[1]))
     module, _, name = tag.partition(":")
-    # To search all classes takes milliseconds, so the usual place comes first.
+    # Searching all classes takes milliseconds, so try the module first.
     cls: Any = getattr(sys.modules.get(module), "__dict__", {}).get(name)
     if not isinstance(cls, type):
         cls = classes_named(tag, object)[0]
@@ -231,15 +237,15 @@ def _back(saved: object) -> Any:  # noqa: ANN401 - any value
 
 
 class _Numbers:
-    """Stands for an attribute that cannot be saved, such as a response. It has that object's numbers, such as a status."""
+    """Replaces an attribute that cannot be saved, such as a response. Keeps its numeric fields, such as a status."""
 
     def __init__(self, of: str, numbers: dict[str, object]) -> None:
         vars(self).update(numbers, _of=of)
 
     def __getattr__(self, name: str) -> object:
         raise AttributeError(
-            f"the turn runs again, and this error was recorded with only the numbers of its {vars(self).get('_of')}, not "
-            f"with {name}. Catch it inside the step's function, and return or raise what the handler needs"
+            f"this error is being replayed, and was recorded with only the numbers of its {vars(self).get('_of')}, "
+            f"not with {name}. Catch it inside the step's function, and return or raise what the handler needs"
         )
 
 
@@ -254,14 +260,14 @@ def _lines(error: Any) -> list[dict[str, Any]]:  # noqa: ANN401 - pydantic's
     return cast("list[dict[str, Any]]", error.errors(include_url=False)[:_MEMBERS_MAX])
 
 
-def _line(line: dict[str, Any], text: str, kept: Callable[[object], Any]) -> list[object]:
+def _line(line: dict[str, Any], text: str, pack: Callable[[object], Any]) -> list[object]:
     shown = line["input"] if _SHOWS_INPUT in text else None  # a model may hide its input
-    parts = map(kept, (line["type"], line["loc"], line["msg"], shown, line.get("ctx")))
-    return [None if each is _LOST else each for each in parts]
+    parts = map(pack, (line["type"], line["loc"], line["msg"], shown, line.get("ctx")))
+    return [None if part is _LOST else part for part in parts]
 
 
 def _validation_error(cls: Any, recorded: _Recorded) -> Exception:  # noqa: ANN401 - pydantic's
-    lines = [[None if each is _LOST else each for each in map(_back, line)] for line in recorded.attributes["lines"]]
+    lines = [[None if part is _LOST else part for part in map(_back, line)] for line in recorded.attributes["lines"]]
     make = partial(cls.from_exception_data, recorded.attributes["title"], hide_input=_SHOWS_INPUT not in recorded.text)
     known = [{"type": kind, "loc": at, "input": given, "ctx": more or {}} for kind, at, _, given, more in lines]
     for source in ("python", "json"):
@@ -270,11 +276,11 @@ def _validation_error(cls: Any, recorded: _Recorded) -> Exception:  # noqa: ANN4
             if str(error) == recorded.text:
                 return error
     custom = sys.modules["pydantic_core"].PydanticCustomError
-    own = [{"type": custom(kind, said), "loc": at, "input": given} for kind, at, said, given, _ in lines]
+    own = [{"type": custom(kind, message), "loc": at, "input": given} for kind, at, message, given, _ in lines]
     return cast("Exception", make(own))
 
 
-# --- making it again --------------------------------------------------------------------------------------------------
+# --- reconstruction ---------------------------------------------------------------------------------------------------
 
 
 def _text(error: BaseException) -> str | None:
@@ -288,7 +294,7 @@ def _made(recorded: _Recorded) -> Exception:
     for name in recorded.classes:
         # A class may have the name of its base, as pydantic-ai's errors do. Their ancestors tell them apart.
         for cls in sorted(classes_named(name, Exception), key=lambda cls: _ancestry(cls) != recorded.classes):
-            # Some classes cannot be made like this. Their base is taken.
+            # Some classes cannot be instantiated this way. Fall back to the next base.
             with contextlib.suppress(Exception):
                 if "_stands_in" not in vars(cls):
                     error = (_validation_error if _is_validation_error(cls) else _as)(cls, recorded)
@@ -312,7 +318,7 @@ def _filled(cls: Any, recorded: _Recorded) -> Exception:  # noqa: ANN401 - as ab
     if arguments is None or arguments is _LOST:
         arguments = [recorded.text]
     if recorded.members:
-        arguments = [recorded.text, [_made(each) for each in recorded.members]]
+        arguments = [recorded.text, [_made(member) for member in recorded.members]]
     builtin = next(base for base in cls.__mro__ if base.__module__ == "builtins")
     error: Exception = builtin.__new__(cls, *arguments)
     builtin.__init__(error, *arguments)

@@ -1,4 +1,4 @@
-"""Tells which interrupted steps their turn will retry without a person, from their records alone. Pure.
+"""Tells which interrupted steps their turn will retry without a person, from their records alone. No I/O.
 
 Lists of steps in doubt leave these out, because a step that is settled as done is never called again.
 """
@@ -39,7 +39,7 @@ def resumable_tools(step_names: Iterable[str]) -> set[str]:
 
 
 def retries_by_itself(entry: Entry, resumable: set[str]) -> bool:
-    """Whether a step has no end, and its open turn will repeat or resolve it. `resumable`: see `resumable_tools`."""
+    """Whether a step is unfinished, and its open turn will repeat or resolve it. See `resumable_tools`."""
     if entry.kind is not Kind.STEP or entry.state is not State.CLAIMED or entry.closed_after >= 0:
         return False
     # A claim with a reason may have happened under another token, which no resolver can find out.

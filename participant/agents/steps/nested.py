@@ -1,13 +1,13 @@
-"""Steps, calls and questions inside a step, as a tool makes them that is a sub-agent. Pure.
+"""Steps, calls and questions that are nested inside a step, as in a tool that runs a sub-agent. No I/O.
 
 Rules:
-    * Only a step that may be repeated (``idempotent``, ``repeatable``) can have them. If it is cut off, its function runs
-      again, and finds what it had done. Once it has an end, the function does not run again.
-    * So can a step whose resolver is `WithSteps`. Its function runs again only if that, or a person, says so.
-    * The function is to its step what a handler is to its turn. It has a context, lanes and a trail of its own (P11).
-    * What it does is in the journal of the turn, under names that end with the step's token (`in_step`). So these never
-      match anything outside the step, and the turn does not miss them when it takes the step's recorded end.
-    * It ends with the turn, since it could record nothing afterwards. The next run of the turn calls the function again.
+    * A step that may be repeated (``idempotent``, ``repeatable``) can contain them. If it is interrupted, its function
+      runs again and replays them. Once the step has an outcome, the function does not run again.
+    * So can a step whose resolver is `WithSteps`. Its function runs again only if that, or an operator, allows it.
+    * The function is to its step what a handler is to its turn: it has its own context, lanes and replay history.
+    * Nested calls are in the turn's journal, under names that end with the step's id (`in_step`). So they never match
+      anything outside the step, and do not count as unmatched when the step's own result is replayed.
+    * The function ends with the turn, since it could record nothing afterwards. The turn's next run calls it again.
 """
 
 from __future__ import annotations
@@ -32,24 +32,24 @@ Held: TypeAlias = list[list[Any]]
 
 
 class Before(msgspec.Struct):
-    """What was begun inside a turn's steps, by their tokens."""
+    """The nested calls that earlier runs started inside a turn's steps, by the id of the enclosing step."""
 
     names: dict[str, set[str]] = {}
     acts: set[str] = set()
-    """Those with a question, or a step that must not be repeated."""
+    """The steps that contain a question, or a step that must not be repeated."""
     has_called: bool = False
     """The turn has called an agent."""
     holds_for: set[str] = set()
-    """Those that have not run since this was read."""
+    """The steps for which this is still accurate, because they have not run since it was read."""
 
 
 class InnerContext(Context):
     """The context of one call of a step's function.
 
     Args:
-        outer: Of the turn, or of the step around this one.
+        outer: The context of the turn, or of the enclosing step.
         step: The step's name.
-        within: The step's token.
+        within: The step's id.
         begins: Called before the function's first step, call or question.
     """
 
@@ -68,10 +68,16 @@ class InnerContext(Context):
     )
 
     def __init__(self, outer: Context, step: str, within: str, begins: Callable[[], None]) -> None:
-        host, message_id, message = outer.host, outer._message_id, outer._message  # noqa: SLF001 - of this class
+        host = outer.host
+        message_id = outer._message_id  # noqa: SLF001 - of this class
+        message = outer._message  # noqa: SLF001 - of this class
         super().__init__(host, bytes(message_id), outer.source, outer.attempt, outer.taken_in, message)
-        self.turn_id, self.committed, self.carried = outer.turn_id, outer.committed, outer.carried
-        self.outer, self.step_name, self.within = outer, step, within
+        self.turn_id = outer.turn_id
+        self.committed = outer.committed
+        self.carried = outer.carried
+        self.outer = outer
+        self.step_name = step
+        self.within = within
         self.top: Context = top_of(outer)
         self._begins: Callable[[], None] | None = begins
         self.stays_awake = False
@@ -100,8 +106,9 @@ class InnerContext(Context):
         return self
 
     def end(self) -> None:
-        """The function has returned, or is cut off. What it has left running must not keep its arguments in memory."""
-        self.closed, self._begins = True, None
+        """Close the context. Dropping `_begins` keeps leftover tasks from holding the step's arguments in memory."""
+        self.closed = True
+        self._begins = None
         if self.run is not None:
             self.run.close()
 
@@ -109,14 +116,15 @@ class InnerContext(Context):
         """Raise if the function has returned, or the turn is over."""
         if self.closed:
             raise LocalProtocolError(
-                f"agent {self.self_id}: the context was used after step {self.step_name}, or after its turn; what a step "
-                "started must not outlive it"
+                f"agent {self.self_id}: the context was used after step {self.step_name}, or after its turn; "
+                "what a step started must not outlive it"
             )
 
     def _refused(self, *_: object, **__: object) -> NoReturn:
         raise LocalProtocolError(
-            f"agent {self.self_id}: a message, timer or output inside of step {self.step_name}: a finished step does not "
-            "run again, so it would be lost after a crash. Return what the handler needs for it, or use ctx.call"
+            f"agent {self.self_id}: cannot create a message, timer or output inside of step {self.step_name}: "
+            "a finished step does not run again, so it would be lost after a crash. "
+            "Return what the handler needs for it, or use ctx.call"
         )
 
     forget = request_epoch = _envelope = _refused
@@ -128,19 +136,22 @@ class InnerContext(Context):
         return self.held
 
     def send(self, target: str, message: object) -> None:
-        """Refused, but see `hold_sends`."""
-        held, host, known = self._holding(), self.host, agent_id(target)
+        """Buffer a message if `hold_sends` was called, and raise otherwise."""
+        held = self._holding()
+        host = self.host
+        known = agent_id(target)
         if host.check_target is not None:
             host.check_target(host.id, known, message)
         held.append(["send", str(known), list(host.registry.encode(message, host.id))])
 
     def set_timer(self, delay: int, content: tuple[str, int, bytes], timer: Timer | None) -> None:
-        """Refused, but see `hold_sends`."""
+        """Buffer a timer if `hold_sends` was called, and raise otherwise."""
         self._holding().append(["timer", delay, list(content), msgspec.msgpack.encode(timer)])
 
     def emit(self, sink: SinkName | str, payload: object) -> None:
-        """Refused, but see `hold_sends`."""
-        held, name = self._holding(), sink if isinstance(sink, str) else sink.name
+        """Buffer an output if `hold_sends` was called, and raise otherwise."""
+        held = self._holding()
+        name = sink if isinstance(sink, str) else sink.name
         held.append(["emit", name, msgspec.to_builtins(payload, builtin_types=(bytes,), enc_hook=_dumped)])
 
 
@@ -153,8 +164,8 @@ def _dumped(model: Any) -> object:  # noqa: ANN401 - of pydantic
 def hold_sends(ctx: Context) -> Held:
     """Let the function of a step that may be repeated send messages, set timers and emit.
 
-    All that only goes into the list that this returns. Return the list with the function's result, and give it to
-    `release_sends` after the step. So it is sent again when the turn runs again, though the function does not run.
+    They are only buffered in the returned list. Return the list with the function's result, and pass it to
+    `release_sends` after the step. A replay of the turn then sends them again, although the function does not run.
     In any other context nothing changes, and the list stays empty.
     """
     held: Held = []
@@ -165,13 +176,13 @@ def hold_sends(ctx: Context) -> Held:
 
 def release_sends(ctx: Context, held: Held) -> None:
     """Send what `hold_sends` has collected. `ctx` is the handler's own."""
-    for what, to, content, *timer in held:
-        if what == "send":
-            ctx.sends.append(ctx._envelope(to, tuple(content)))  # noqa: SLF001 - it is encoded already
-        elif what == "timer":
-            ctx.set_timer(to, tuple(content), msgspec.msgpack.decode(timer[0], type=Timer | None))
+    for action, argument, content, *timer in held:
+        if action == "send":
+            ctx.sends.append(ctx._envelope(argument, tuple(content)))  # noqa: SLF001 - it is encoded already
+        elif action == "timer":
+            ctx.set_timer(argument, tuple(content), msgspec.msgpack.decode(timer[0], type=Timer | None))
         else:
-            ctx.emit(to, content)
+            ctx.emit(argument, content)
 
 
 def enclosing_steps(context: Context) -> Iterator[InnerContext]:

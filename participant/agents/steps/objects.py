@@ -1,17 +1,21 @@
-"""Compares the objects of two steps, such as ``card`` in ``card.debit``, to say whether one turn may take another's result.
+"""Computes a digest of the objects that a step acts on, such as ``card`` in ``card.debit``. No I/O.
+
+After a rollback, a turn may reuse another turn's result only if both steps act on equal objects. Comparing two digests
+gives one of three answers: equal, different or unknown.
 
 Rules:
-    * An object is read through its attributes. None of its own code runs, which could reach a database.
+    * An object is read through its attributes. None of its own code runs, since that could reach a database.
     * Objects of one class with equal attributes are equal. The agent and its context are equal to themselves.
-    * Records of plain values that differ, such as two customers, are other objects.
-    * A function or a class is known by its name if that leads to it. A lambda or a local function is known by its code and
-      its defaults. A deploy may change these, so they never show that objects are others.
-    * A *fixture* is what the agent or its module had under a name before the agent's first message, such as ``self.bank``. It
-      belongs to the agent, so its sockets and locks count as equal. So does a part that it had then and that cannot be
-      read, such as its pool, unless a text in that has changed. Of a part that it has got since, all counts that can be read.
-    * All else is *not known*. A client that counts its calls is not another client because it differs.
+    * Records whose plain values differ, such as two customers, are different.
+    * A function or class is identified by its name if it can be looked up by it. A lambda or local function is
+      identified by its code and defaults. A deploy may change these, so they never prove a difference.
+    * A *fixture* is an attribute of the agent, or a global of its module, that existed before the agent's first
+      message, such as ``self.bank``. Its sockets and locks count as equal. So does an unreadable part that it had from
+      the start, such as its pool, unless a string in it has changed. Parts added later count as far as they are
+      readable.
+    * Everything else is unknown. For example, a client does not become another client because its call count differs.
 
-A class can say what counts of its objects, with a method ``__cleancut_parts__`` that returns those values. Pure.
+A class can choose which values identify its instances, by returning them from a method ``__cleancut_parts__``.
 """
 
 # ruff: noqa: ANN401 - any objects of the program
@@ -46,7 +50,7 @@ _VALUES_MAX: Final = 256
 _SCALARS: Final = frozenset({str, bytes, int, bool, float, type(None), Decimal, UUID, date, datetime, time, timedelta})
 _CONTAINERS: Final = (dict, list, tuple, deque, set, frozenset)
 _OF_DATA: Final = ("__len__", "__add__", "__get__", "__self__", "__setstate__")
-"""A class in C with one of these holds values, or is a function that does. One without is a socket, a lock or the like."""
+"""A C class with one of these attributes holds data or a bound object. One without is a socket, a lock or similar."""
 _OF_CONNECTIONS: Final = ("close", "aclose", "shutdown")
 _MAY_CHANGE: Final = b"~"
 
@@ -56,7 +60,7 @@ class _UnreadableError(Exception):
 
 
 _UNREADABLE: Final = (_UnreadableError, RuntimeError, ValueError)
-"""Also: a thread changes it meanwhile, or a number has no text."""
+"""`RuntimeError`: another thread is changing the object. `ValueError`: an integer is too large to print."""
 
 
 class _Part(NamedTuple):
@@ -65,43 +69,43 @@ class _Part(NamedTuple):
     get: Callable[[], object]
     place: str
     texts: dict[str, object]
-    """Its attributes that were texts."""
+    """Its string and UUID attributes at that time."""
 
 
 class _Fixture(NamedTuple):
     name: str
     get: Callable[[], object]
     parts: dict[int, _Part]
-    """By their ids."""
+    """Keyed by ``id()``."""
 
 
 class Fixtures:
-    """The fixtures of one agent, as they are now."""
+    """The fixtures of one agent, captured when this object is created."""
 
     __slots__ = ("_module", "_own")
 
     def __init__(self, agent: object) -> None:
         attributes = getattr(agent, "__dict__", {}).items()
         self._own = [
-            _Fixture(f"self.{name}", _reference(each), _parts_of(each))
-            for name, each in attributes
-            if not name.startswith("_cc_") and _may_be_a_client(each)
+            _Fixture(f"self.{name}", _reference(value), _parts_of(value))
+            for name, value in attributes
+            if not name.startswith("_cc_") and _may_be_a_client(value)
         ]
         self._module = _globals_of(type(agent).__module__)
 
     def find(self, value: object) -> _Fixture | None:
-        """None: it is no fixture."""
-        found = (each for among in (self._own, self._module) for each in among if each.get() is value)
-        return None if value is None else next(found, None)
+        """The fixture that is this very object, if any."""
+        matches = (fixture for group in (self._own, self._module) for fixture in group if fixture.get() is value)
+        return None if value is None else next(matches, None)
 
 
 @cache
 def _globals_of(module: str) -> list[_Fixture]:
     # A strong reference would keep what a notebook has dropped.
     return [
-        _Fixture(name, weakref.ref(each), _parts_of(each))
-        for name, each in list(getattr(sys.modules.get(module), "__dict__", {}).items())
-        if _may_be_a_client(each) and type(each).__weakrefoffset__
+        _Fixture(name, weakref.ref(value), _parts_of(value))
+        for name, value in list(getattr(sys.modules.get(module), "__dict__", {}).items())
+        if _may_be_a_client(value) and type(value).__weakrefoffset__
     ]
 
 
@@ -114,23 +118,23 @@ def _reference(value: object) -> Callable[[], object]:
 
 
 def _parts_of(fixture: object) -> dict[int, _Part]:
-    """Its attributes, and the items of those that are small containers."""
-    found: dict[str, object] = {}
+    """A fixture's attributes, and the items of those that are small containers."""
+    by_path: dict[str, object] = {}
     with suppress(*_UNREADABLE):
-        for name, each in _attributes(fixture).items():
-            found[name] = each
+        for name, value in _attributes(fixture).items():
+            by_path[name] = value
             with suppress(*_UNREADABLE):
-                found.update((f"{name}.{at}", item) for at, item in enumerate(_items(each) or ()))
+                by_path.update((f"{name}.{at}", item) for at, item in enumerate(_items(value) or ()))
     return {
-        id(each): _Part(_reference(each), place, _texts(each))
-        for place, each in found.items()
-        if type(each) not in _SCALARS
+        id(value): _Part(_reference(value), path, _texts(value))
+        for path, value in by_path.items()
+        if type(value) not in _SCALARS
     }
 
 
 def _texts(value: Any) -> dict[str, object]:
     with suppress(*_UNREADABLE):
-        return {name: each for name, each in _attributes(value).items() if type(each) in {str, UUID}}
+        return {name: attribute for name, attribute in _attributes(value).items() if type(attribute) in {str, UUID}}
     return {}
 
 
@@ -141,15 +145,15 @@ def digest_of(objects: Iterable[object], fixtures: Fixtures | None = None, code:
     """
     reader = _Reader(fixtures)
     try:
-        found = [text for each in objects if (text := reader.read_whole(each))]
-        for each in code:
-            reader.code.append(reader.read_code(each))
+        texts = [text for value in objects if (text := reader.read_whole(value))]
+        for function in code:
+            reader.code.append(reader.read_code(function))
     except _UNREADABLE:
         return UNKNOWN_ARGUMENTS
-    if not found and not reader.code:
+    if not texts and not reader.code:
         return b""
     of_code = _digest(reader.code) if reader.code else b""
-    return (EXACT_OBJECTS if reader.exact else _MAY_CHANGE) + _digest(found) + of_code
+    return (EXACT_OBJECTS if reader.exact else _MAY_CHANGE) + _digest(texts) + of_code
 
 
 def _digest(texts: list[str]) -> bytes:
@@ -165,7 +169,7 @@ class _Reader:
         self._room = _VALUES_MAX
 
     def read_whole(self, value: Any) -> str:
-        """As `read`, for a part of a step itself, which may be a fixture."""
+        """Like `read`, for a top-level object of a step, which may be a fixture."""
         if (parts := getattr(type(value), "__cleancut_parts__", None)) is not None:
             return " ".join(filter(None, map(self.read_whole, parts(value))))
         if self._fixtures is None or (fixture := self._fixtures.find(value)) is None:
@@ -177,7 +181,7 @@ class _Reader:
         return f"{fixture.name} {_FixtureReader(fixture).read(value)}"
 
     def read(self, value: Any) -> str:
-        """A text that only equal values share, together with `code`; "": nothing of it counts."""
+        """A string that, together with `code`, only equal values share. Empty if the value is to be ignored."""
         cls = type(value)
         if (parts := getattr(cls, "__cleancut_parts__", None)) is not None:
             return " ".join(filter(None, self._each(parts(value))))
@@ -209,7 +213,7 @@ class _Reader:
             return _name_of(value)
         if type(value) is not FunctionType:
             raise _UnreadableError  # each call of a function may make a class of this name
-        own = {name: each for name, each in vars(value).items() if name != "__wrapped__"}
+        own = {name: attribute for name, attribute in vars(value).items() if name != "__wrapped__"}
         values = [*(value.__defaults__ or ()), *(value.__kwdefaults__ or {}).values(), *filter(None, [own])]
         inner = _Reader(self._fixtures)
         texts = [*map(inner.read_whole, values), *inner.code]
@@ -219,7 +223,7 @@ class _Reader:
         self._room -= len(values)
         if self._room < 0:
             raise _UnreadableError
-        return [self.read(each) for each in values]
+        return [self.read(value) for value in values]
 
 
 class _FixtureReader:
@@ -258,8 +262,8 @@ class _FixtureReader:
             texts = [*filter(None, map(self.read, items))]
             return f"[{','.join(sorted(texts) if issubclass(cls, set | frozenset) else texts)}]"
         closes = value is not self._fixture.get() and any(hasattr(cls, name) for name in _OF_CONNECTIONS)
-        found = {name: self.read(each, in_connection=closes) for name, each in _attributes(value).items()}
-        return f"{cls.__qualname__}{sorted((name, text) for name, text in found.items() if text)}"
+        by_name = {name: self.read(attribute, in_connection=closes) for name, attribute in _attributes(value).items()}
+        return f"{cls.__qualname__}{sorted((name, text) for name, text in by_name.items() if text)}"
 
 
 def _name_of(value: Any) -> str:
@@ -267,19 +271,23 @@ def _name_of(value: Any) -> str:
 
 
 def _is_under_its_name(value: Any) -> bool:
-    found: object = sys.modules.get(value.__module__)
+    resolved: object = sys.modules.get(value.__module__)
     for name in value.__qualname__.split("."):
-        found = getattr(found, "__dict__", {}).get(name)
-    return value is (found.__func__ if isinstance(found, staticmethod | classmethod) else found)
+        resolved = getattr(resolved, "__dict__", {}).get(name)
+    return value is (resolved.__func__ if isinstance(resolved, staticmethod | classmethod) else resolved)
 
 
 @lru_cache(1024)
 def _of_code(code: CodeType) -> str:
-    """What it does, wherever it stands in its file."""
-    constants = [
-        _of_code(each) if type(each) is CodeType else repr(sorted(map(repr, each)) if type(each) is frozenset else each)
-        for each in code.co_consts
-    ]
+    """A digest of a code object that does not depend on its location in the file."""
+    constants = []
+    for constant in code.co_consts:
+        if type(constant) is CodeType:
+            constants.append(_of_code(constant))
+        elif type(constant) is frozenset:
+            constants.append(repr(sorted(map(repr, constant))))
+        else:
+            constants.append(repr(constant))
     return _digest([code.co_code.hex(), *code.co_names, *constants]).hex()
 
 
@@ -295,13 +303,13 @@ def _attributes(value: Any) -> dict[str, object]:
 
 
 def _items(value: Any) -> list[object] | None:
-    """What is in a container, the keys of a dict among it. None: it is no container."""
-    base: Any = next((each for each in _CONTAINERS if issubclass(type(value), each)), None)
+    """A container's items, including a dict's keys. None if the value is not a container."""
+    base: Any = next((container for container in _CONTAINERS if issubclass(type(value), container)), None)
     if base is None:
         return None
     if base.__len__(value) > _VALUES_MAX:
         raise _UnreadableError
-    return [each for pair in dict.items(value) for each in pair] if base is dict else list(base.__iter__(value))
+    return [item for pair in dict.items(value) for item in pair] if base is dict else list(base.__iter__(value))
 
 
 @lru_cache(1024)
@@ -312,12 +320,12 @@ def _is_data(cls: Any) -> bool:
 
 @lru_cache(1024)
 def _has_only_attributes(cls: Any) -> bool:
-    """False for a class with parts in C, such as a lock, and for a bare ``object()``, which only its identity tells apart."""
+    """False for a class with state in C, such as a lock, and for a bare ``object()``, which has only its identity."""
     slots = sum(
-        type(each) is MemberDescriptorType
+        type(member) is MemberDescriptorType
         for base in cls.__mro__
         if "__slots__" in vars(base)
-        for each in vars(base).values()
+        for member in vars(base).values()
     )
     pointers = slots + (cls.__dictoffset__ > 0) + (cls.__weakrefoffset__ > 0)
     return (

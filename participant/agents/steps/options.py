@@ -1,8 +1,8 @@
-"""Checks the arguments of `Context.step` and `Context.ask`, and makes a `StepCall` or an `AskCall` of them. Pure.
+"""Validates the arguments of `Context.step` and `Context.ask`, and builds a `StepCall` or an `AskCall`. No I/O.
 
-A keyword may be both an option of the step and a parameter of its function.
-``key``, ``timeout``, ``repeatable`` and ``codec`` go to a function that can take them. The others go to the step, unless
-the function cannot be called without them. Where the author may have meant the other one, the log says so, once.
+A keyword may be both an option of the step and a parameter of its function. ``key``, ``timeout``, ``repeatable`` and
+``codec`` go to the function if it accepts them. The others go to the step, unless the function requires them. If the
+author may have meant the opposite, a warning is logged once.
 
 A new option must be of the first sort, because programs may already pass a keyword of its name to their functions.
 """
@@ -65,7 +65,7 @@ class Taken(NamedTuple):
     """How a function takes a keyword."""
 
     after: int
-    """It can take it if at most so many arguments come without a name."""
+    """The keyword is accepted if the call has at most this many positional arguments."""
     named: bool
     """It has a parameter of that name, and not only ``**keywords``."""
     needed: bool
@@ -73,26 +73,34 @@ class Taken(NamedTuple):
 
 def taken_by(parameters: Mapping[str, Parameter], bound: Container[str]) -> dict[str, Taken]:
     """The options that a function could take itself. `bound`: those that `functools.partial` has given it."""
-    found: dict[str, Taken] = {}
-    for index, each in enumerate(parameters.values()):
-        if each.kind is Parameter.VAR_KEYWORD:
-            found = dict.fromkeys(OPTIONS, Taken(_ANY_NUMBER, named=False, needed=False)) | found
-        elif each.name in OPTIONS and each.kind in {Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY}:
-            after = _ANY_NUMBER if each.kind is Parameter.KEYWORD_ONLY else index
-            found[each.name] = Taken(after, named=True, needed=each.default is Parameter.empty)
-    return {name: taken for name, taken in found.items() if name not in bound}
+    accepted: dict[str, Taken] = {}
+    for index, parameter in enumerate(parameters.values()):
+        if parameter.kind is Parameter.VAR_KEYWORD:
+            accepted = dict.fromkeys(OPTIONS, Taken(_ANY_NUMBER, named=False, needed=False)) | accepted
+        elif parameter.name in OPTIONS and parameter.kind in {Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY}:
+            after = _ANY_NUMBER if parameter.kind is Parameter.KEYWORD_ONLY else index
+            accepted[parameter.name] = Taken(after, named=True, needed=parameter.default is Parameter.empty)
+    return {name: taken for name, taken in accepted.items() if name not in bound}
 
 
 def goes_to_function(function: str, option: str, taken: Taken) -> bool:
     """Whether the function gets an option that was given, and that it could take."""
     if option in _FUNCTION_FIRST:
         if option in {"key", "repeatable"} and not taken.named:
-            _say(function, option, "goes to the function's **keywords, and is no option of the step. To give it to the step, "
-                 "wrap the function in one without **keywords")  # fmt: skip
+            _say(
+                function,
+                option,
+                "goes to the function's **keywords, and is not used as an option of the step. "
+                "To give it to the step, wrap the function in one without **keywords",
+            )
         return True
     if not taken.needed and (taken.named or option == "name"):
-        _say(function, option, "is taken as an option of the step, and the function does not get it. To give it to the "
-             f"function, write functools.partial({function}, {option}=...)")  # fmt: skip
+        _say(
+            function,
+            option,
+            "is taken as an option of the step, and the function does not get it. To give it to the "
+            f"function, write functools.partial({function}, {option}=...)",
+        )
     return taken.needed
 
 
@@ -104,11 +112,11 @@ def _say(function: str, option: str, what: str) -> None:
 # --- making calls -----------------------------------------------------------------------------------------------------
 
 
-def limit_ns(timeout: object, what: str) -> int:
-    """The time limit of a step, a question or a call. It is written like the delay of a timer. Raises `ValueError`."""
+def limit_ns(timeout: object, label: str) -> int:
+    """Convert the timeout of a step, question or call, given like a timer's delay. Raises `ValueError`."""
     if isinstance(timeout, str | timedelta):
-        timeout = duration_ns(f"{what}: timeout", timeout) / NS_PER_SECOND
-    return nanoseconds(timeout, what)
+        timeout = duration_ns(f"{label}: timeout", timeout) / NS_PER_SECOND
+    return nanoseconds(timeout, label)
 
 
 def step_call(
@@ -130,12 +138,12 @@ def step_call(
     codec: object = NOT_GIVEN,
     fixtures: Fixtures | None = None,
 ) -> StepCall:
-    """Check a step before anything of it takes effect, and give it its place.
+    """Validate a step before it has any effect, and assign its position in the turn.
 
     Raises:
         LocalProtocolError: It is made inside a step that must not be repeated.
-        TypeError: `function` is no function, or its declared result cannot be saved.
-        ValueError: A setting that makes no sense, or a retry that could do a thing twice.
+        TypeError: `function` is not callable, or its declared result cannot be saved.
+        ValueError: A setting is invalid, or a retry could duplicate the effect.
         Unsavable: The intent or the key cannot be encoded.
         LimitExceeded: Too many in one turn.
     """
@@ -152,7 +160,7 @@ def step_call(
                 strict=True,
             )
         )
-        theirs = {
+        for_function = {
             option: given[option]
             for option, taken in signature.takes.items()
             if given[option] is not _DEFAULTS[option]
@@ -160,26 +168,28 @@ def step_call(
             and not isinstance(given[option], Codec)
             and goes_to_function(signature.name, option, taken)
         }
-        if "timeout" in theirs and isinstance(timeout, int | float) and 0 < timeout < TIMEOUT_SECONDS_MAX:
-            # The function's own limit comes first. The default ends a call that does not keep it.
+        if "timeout" in for_function and isinstance(timeout, int | float) and 0 < timeout < TIMEOUT_SECONDS_MAX:
+            # Let the function's own timeout expire first. The default is a backstop in case it does not.
             default_seconds = STEP_SECONDS + timeout
-        keywords = {**keywords, **theirs}
-        mine: list[Any] = [_DEFAULTS[option] if option in theirs else given[option] for option in OPTIONS]
-        key, timeout, repeatable, codec, name, retry, resolve, idempotent, intent, diverged = mine
+        keywords = {**keywords, **for_function}
+        for_step: list[Any] = [_DEFAULTS[option] if option in for_function else given[option] for option in OPTIONS]
+        key, timeout, repeatable, codec, name, retry, resolve, idempotent, intent, diverged = for_step
     shown_name = signature.name if name is None else name
     if not shown_name or len(shown_name) > STEP_NAME_CHARS_MAX or not shown_name.isprintable():
-        raise ValueError(f"step: {ascii(shown_name)[:80]} is no name for a step; give one with name=...")
+        raise ValueError(f"step: {ascii(shown_name)[:80]} is not a valid name for a step; give one with name=...")
     with_steps = None
     if isinstance(resolve, WithSteps):
-        with_steps, resolve = resolve, resolve.resolve
+        with_steps = resolve
+        resolve = resolve.resolve
     repeats = repeatable is not NOT_GIVEN and bool(repeatable)
     if diverged not in {"refuse", "replay", "ask"} and not (repeats and diverged == "again"):
         raise ValueError(
-            f"step {shown_name}: diverged is {diverged!r}; it must be refuse, replay or ask, or again if it is repeatable"
+            f"step {shown_name}: diverged is {diverged!r}; "
+            "it must be refuse, replay or ask, or again if it is repeatable"
         )
     idempotent = idempotent or repeats
     if repeats and diverged is REFUSE and intent is EVERYTHING:
-        diverged = "replay"  # a model's answer stands, since what followed rests on it
+        diverged = "replay"  # keep a model's recorded answer, because later steps depend on it
     if not isinstance(codec, Codec):
         if codec is not NOT_GIVEN and codec is not None:
             raise TypeError(f"step {shown_name}: its codec is a {type_name(codec)}; write codec=Codec(encode, decode)")
@@ -191,15 +201,16 @@ def step_call(
         )
     if retry is not None and retry.attempts > 1 and resolve is None and not idempotent:
         raise ValueError(
-            f"step {shown_name}: a call that raised may have been done. To have it tried again, say idempotent=True (the other "
-            "side does a token's thing only once), repeatable=True (a second call does no harm), or give resolve=... to ask whether it was"
+            f"step {shown_name}: a call that raised may have been done. To retry it, pass idempotent=True (the service "
+            "deduplicates by token), repeatable=True (a second call does no harm), or resolve=... to look it up"
         )
     limit = None if timeout is DEFAULT_LIMIT or timeout is None else limit_ns(timeout, f"step {shown_name}")
-    known_by = b"" if key is BY_PLACE else encoded_key(agent, f"step {shown_name}", key)
-    counts: Any = (arguments, keywords) if intent is EVERYTHING else intent
-    declared = encoded_intent(agent, shown_name, counts)
+    key_bytes = b"" if key is BY_PLACE else encoded_key(agent, f"step {shown_name}", key)
+    intent_values: Any = (arguments, keywords) if intent is EVERYTHING else intent
+    declared = encoded_intent(agent, shown_name, intent_values)
     digests = compared(function, arguments, keywords, declared=intent is not EVERYTHING, fixtures=fixtures)
     wants_token = signature.wants_token and "token" not in keywords
+    # Framework adapters describe their named steps through `__cleancut_*__` attributes of the callable or its object.
     holder = None if name is None else getattr(function, "__self__", function)
     shown = None if holder is None else getattr(holder, "__cleancut_shown__", None)
     if type(shown) is not str:
@@ -214,8 +225,8 @@ def step_call(
             equal_by = intent_digest(declared)
     return StepCall(
         name=shown_name,
-        ordinal=calls.place(Kind.STEP, shown_name, known_by),
-        key=known_by,
+        ordinal=calls.place(Kind.STEP, shown_name, key_bytes),
+        key=key_bytes,
         function=function,
         arguments=arguments,
         keywords=keywords,
@@ -261,12 +272,12 @@ def ask_call(
     key: object = BY_PLACE,
     name: str = "",
 ) -> AskCall:
-    """Check a question, and give it its place.
+    """Validate a question, and assign its position in the turn.
 
     Raises:
         LocalProtocolError: It is asked inside a step that must not be repeated.
         TypeError: Answers of this type cannot be saved.
-        ValueError: A setting that makes no sense.
+        ValueError: A setting is invalid.
         Unsavable: The question or the key cannot be encoded.
         LimitExceeded: Too long, or too many in one turn.
     """
@@ -277,13 +288,13 @@ def ask_call(
     schema = Schema(answer)
     data = encode_equal(PLAIN, question, agent, "question")
     if len(data) > QUESTION_BYTES_MAX:
-        raise LimitExceeded(f"agent {agent}: a question of {len(data)} bytes; at most {QUESTION_BYTES_MAX}")
-    known_by = b"" if key is BY_PLACE else encoded_key(agent, "question", key)
+        raise LimitExceeded(f"agent {agent}: a question of {len(data)} bytes exceeds the limit of {QUESTION_BYTES_MAX}")
+    key_bytes = b"" if key is BY_PLACE else encoded_key(agent, "question", key)
     declared = data if intent is EVERYTHING else encoded_intent(agent, "question", intent)
     return AskCall(
         name=name,
-        ordinal=calls.place(Kind.QUESTION, name, known_by),
-        key=known_by,
+        ordinal=calls.place(Kind.QUESTION, name, key_bytes),
+        key=key_bytes,
         question=data,
         shown=shown_arguments(question),
         result=schema,
@@ -322,15 +333,16 @@ class _Signature(NamedTuple):
     wants_token: bool
     is_async: bool
     result: Schema | str
-    """Text: why the declared result cannot be recorded."""
+    """The result's schema, or the reason why the declared result cannot be recorded."""
     owner: str
     takes: dict[str, Taken]
     """Options of a step that it could take itself."""
 
 
 def _function_behind(function: Callable[..., Any], signature: _Signature) -> str:
-    """The value of `Traits.named`. The object of a method may say that it only passes the call on to another function."""
-    behind = getattr(type(holder := getattr(function, "__self__", None)), "__cleancut_function__", None)
+    """The value of `Traits.named`. A wrapper object may name the real function with ``__cleancut_function__``."""
+    holder = getattr(function, "__self__", None)
+    behind = getattr(type(holder), "__cleancut_function__", None)
     if behind is not None and (real := behind(holder)) is not None:
         signature = _signature(real)
     return f"{signature.name} {signature.owner}"

@@ -1,7 +1,7 @@
-"""Tells functions of one name apart, such as ``charges.create`` and ``refunds.create``. Pure.
+"""Distinguishes step functions that have the same name, such as ``charges.create`` and ``refunds.create``. No I/O.
 
-A step's *owner* says where its function is defined. Another owner alone does not make another step, since a deploy may
-move a function or rename its class. It is another step only if the program has both functions at once.
+A step's *owner* says where its function is defined. A different owner alone does not make it a different step, since a
+deploy may move a function or rename its class. It is a different step only if both functions exist in the program.
 """
 
 from __future__ import annotations
@@ -35,15 +35,16 @@ def owner_of(function: Callable[..., Any]) -> str:
     function = inspect.unwrap(function)
     if not inspect.isfunction(function):
         return ""
-    module, path = function.__module__, function.__qualname__
-    around = path.rpartition(".")[0]
-    if around.endswith("<locals>"):
+    module = function.__module__
+    path = function.__qualname__
+    enclosing = path.rpartition(".")[0]
+    if enclosing.endswith("<locals>"):
         return f"{_LOCAL} {module}:{path.partition(_LOCALS)[0]} {_digest(function.__code__)}"
-    return f"{_CLASS} {module}:{around}" if around else f"{_FUNCTION} {module}:{path}"
+    return f"{_CLASS} {module}:{enclosing}" if enclosing else f"{_FUNCTION} {module}:{path}"
 
 
 def with_class(name: str, owner: str) -> str:
-    """The name of a method's step where another class has taken its plain name; "": it is no method, or has it."""
+    """Qualify a method's step name as ``Class.name``. Returns "" if it is not a method, or is already qualified."""
     return (
         f"{owner.rpartition(':')[2].rpartition('.')[2]}.{name}" if owner.startswith(_CLASS) and "." not in name else ""
     )
@@ -56,18 +57,20 @@ def is_another(recorded: str, owner: str) -> bool:
 
 @functools.lru_cache(maxsize=1024)
 def _is_another(recorded: str, owner: str) -> bool:
-    (kind, _, then), (same_kind, _, now) = recorded.partition(" "), owner.partition(" ")
-    if kind != same_kind:
+    kind, _, old_path = recorded.partition(" ")
+    new_kind, _, new_path = owner.partition(" ")
+    if kind != new_kind:
         return False
     if kind == _CLASS:
-        ours, theirs = classes_named(now, object), classes_named(then, object)
-        related = any(one in other.__mro__ or other in one.__mro__ for one in ours for other in theirs)
+        ours = classes_named(new_path, object)
+        theirs = classes_named(old_path, object)
+        related = any(new in old.__mro__ or old in new.__mro__ for new in ours for old in theirs)
         return bool(theirs) and not related
     if kind == _FUNCTION:
-        return _find(then) is not None and _find(then) is not _find(now)
-    path, _, digest = then.rpartition(" ")
+        return _find(old_path) is not None and _find(old_path) is not _find(new_path)
+    path, _, digest = old_path.rpartition(" ")
     code = getattr(_find(path), "__code__", None)
-    return digest != now.rpartition(" ")[2] and code is not None and digest in map(_digest, _within(code))
+    return digest != new_path.rpartition(" ")[2] and code is not None and digest in map(_digest, _within(code))
 
 
 def module_of(owner: str) -> str:
@@ -78,19 +81,19 @@ def module_of(owner: str) -> str:
 
 def _find(path: str) -> Any:  # noqa: ANN401 - whatever has that name
     module, _, names = path.partition(":")
-    found: Any = sys.modules.get(module)
+    resolved: Any = sys.modules.get(module)
     for name in names.split("."):
-        found = inspect.getattr_static(found, name, None)
-    return None if found is None else inspect.unwrap(found)
+        resolved = inspect.getattr_static(resolved, name, None)
+    return None if resolved is None else inspect.unwrap(resolved)
 
 
 def _within(code: CodeType) -> Iterator[CodeType]:
-    for each in code.co_consts:
-        if isinstance(each, CodeType):
-            yield each
-            yield from _within(each)
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield constant
+            yield from _within(constant)
 
 
 def _digest(code: CodeType) -> str:
-    """Of what the code calls. Its line and its bytecode would change with each deploy."""
+    """A digest of the names that the code uses. Its line number and bytecode would change with each deploy."""
     return blake3(" ".join((code.co_name, *(code.co_names or code.co_freevars))).encode()).hexdigest(length=4)

@@ -1,7 +1,7 @@
-"""Results of steps whose functions do not say what they return, such as a lambda around a model's client. Pure.
+"""Encodes the results of steps without a return annotation, such as a lambda around a model client. No I/O.
 
-Plain data needs no type. A result that holds dataclasses, Structs or pydantic models is recorded with the type that it has.
-Its classes are looked up in modules that are loaded already: nothing is imported by a path.
+Plain data needs no type. A result that contains dataclasses, Structs or pydantic models is recorded with its runtime
+type. Its classes are looked up in modules that are already loaded: a stored name never causes an import.
 """
 
 # ruff: noqa: ANN401 - any results, and type forms
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
 _MARK: Final = b"\x82" + ENCODER.encode("__result_type__")
-"""How a result with its type begins: a map of two entries."""
+"""The prefix of a result that is stored with its type, as a map of two entries."""
 _VALUE: Final = ENCODER.encode("__value__")
 _STANDARD: Final[dict[str, Any]] = {"Any": Any, "Union": Union, "list": list, "dict": dict, "tuple": tuple} | {
     cls.__name__: cls for cls in LEAVES.values()
@@ -37,14 +37,14 @@ _STANDARD: Final[dict[str, Any]] = {"Any": Any, "Union": Union, "list": list, "d
 _split: Final = msgspec.msgpack.Decoder(dict[str, msgspec.Raw]).decode
 
 
-def encode_unannotated(value: Any, agent: str, what: str) -> bytes:
+def encode_unannotated(value: Any, agent: str, label: str) -> bytes:
     """Encode a result for which no type is declared.
 
     Raises:
-        Unsavable: It would not come back as it is.
+        Unsavable: The value would not survive a round trip unchanged.
     """
     try:
-        data = encode_equal(schema_of(Any), value, agent, what)
+        data = encode_equal(schema_of(Any), value, agent, label)
         if not data.startswith(_MARK):
             return data
         tree = ENCODER.encode(["Any"])  # plain data never chooses a class, whatever its keys are
@@ -56,12 +56,12 @@ def encode_unannotated(value: Any, agent: str, what: str) -> bytes:
             raise refusal from None
         if b":" not in tree:
             raise
-        data = encode_equal(schema, value, agent, what)
+        data = encode_equal(schema, value, agent, label)
     return _MARK + tree + _VALUE + data
 
 
 def read_result(schema: Schema, data: bytes) -> Any:
-    """A recorded result. If its function has got an annotation since, that counts. Raises as `Schema.read` does."""
+    """Decode a recorded result. An annotation added since overrides the stored type. Raises like `Schema.read`."""
     if not data.startswith(_MARK):
         return schema.read(data)
     tree, value = map(bytes, _split(data).values())
@@ -97,14 +97,12 @@ def _type(tree: list[Any]) -> Any:
     if name in _STANDARD:
         return _STANDARD[name][tuple(map(_type, arguments))] if arguments else _STANDARD[name]
     module, _, path = name.partition(":")
-    found: Any = reduce(
+    cls: Any = reduce(
         lambda holder, part: getattr(holder, "__dict__", {}).get(part), path.split("."), sys.modules.get(module)
     )
-    if not is_message_type(found):
-        raise ValueError(
-            f"it holds a {path}, which is not known here: import {module}, or annotate the step's function"
-        )
-    return found
+    if not is_message_type(cls):
+        raise ValueError(f"the result's class {path} is not loaded: import {module}, or annotate the step's function")
+    return cls
 
 
 def schema_of_result(declared: Any) -> Schema:

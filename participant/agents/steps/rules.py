@@ -1,4 +1,4 @@
-"""The rules of `Context.step` and `Context.ask`: how calls are compared, and how they can end. Pure.
+"""The data types and errors of `Context.step` and `Context.ask`, and the encoding of their results. No I/O.
 
 ::
 
@@ -8,21 +8,21 @@
     async def find_charge(token: str) -> str | InDoubt | DidNotHappen: ...
 
 Rules:
-    * A step's place is its name and its ordinal among the steps of that name in the turn. A first run numbers its calls
-      as it makes them. A later run finds their numbers again (`participant.agents.steps.matching`).
-    * A step with a *key* is known by the key instead, whichever turn makes it. With a key the author says what the step
-      is about.
-    * A step returns its first result whenever it is made again at the same place. Calls are compared by *intent*: all
-      arguments, or what `intent` names. Leave out there what may differ, such as a random reference or the wording of a
-      model.
-    * A call that was begun and has no recorded end is *in doubt*: the process died, or the function raised an error
-      that does not rule out that something happened. An `idempotent` call is then repeated, since the other side acts
-      on a token only once. For any other call `resolve` is asked. If that cannot tell, or there is none, the turn is
-      parked, and an operator settles the step.
+    * A step's position is its name and its ordinal among the turn's steps of that name. A first run numbers its calls
+      in order. A replay recovers these numbers (`participant.agents.steps.matching`).
+    * A step with a *key*, such as an order id, is identified by the key instead, whichever turn makes it.
+    * The step's id (its *token*) is derived from the position or the key.
+    * A step returns its first result whenever it is called again at the same position. Calls are compared by *intent*:
+      all arguments, or those that `intent` names. Use it to omit what may vary, such as a random reference or a
+      model's wording.
+    * A call that was started and has no recorded outcome is *in doubt*: the process died, or the function raised an
+      error that does not rule out an effect. An `idempotent` call is then repeated, since the external service
+      deduplicates by token. For any other call, `resolve` is asked. If it cannot tell, or there is none, the turn is
+      *parked* until an operator settles the step.
 
 What the function may raise:
     * `NotDone`: certainly nothing happened.
-    * `StepFailed`: the step has ended, without a result. This is recorded, and raised again whenever the turn runs again.
+    * `StepFailed`: the step failed for good. This is recorded, and raised again on each replay.
     * Anything else: the step is in doubt.
 """
 
@@ -73,12 +73,12 @@ INNER: Final[ContextVar[Context | None]] = ContextVar("cleancut inner steps", de
 """The context of that step's function, if it may take steps itself (`participant.agents.steps.nested`)."""
 
 
-def refuse_in_step(agent: str, what: str) -> None:
-    """Raise inside a step that must not be repeated, or a resolver. After a crash, nothing would come back to `what`."""
+def refuse_in_step(agent: str, action: str) -> None:
+    """Raise inside a resolver or a step that must not be repeated: after a crash, nothing would resume the action."""
     if (step := IN_STEP.get()) and INNER.get() is None:
         raise LocalProtocolError(
-            f"agent {agent}: {what} inside of step {step}, which must not be repeated. If all that it does outside is in "
-            "steps of its own, say so with idempotent=True; otherwise make two steps"
+            f"agent {agent}: {action} inside of step {step}, which must not be repeated. If all its external effects "
+            "are nested steps, declare it idempotent=True; otherwise make two steps"
         )
 
 
@@ -93,7 +93,7 @@ EVERYTHING: Final = _Everything()
 
 
 class _ByPlace:
-    """Default of ``key``: the call is known by its place."""
+    """Default of ``key``: the call is identified by its position."""
 
     def __repr__(self) -> str:
         return "BY_PLACE"
@@ -113,7 +113,7 @@ DEFAULT_LIMIT: Final = _DefaultLimit()
 
 
 class _NotGiven:
-    """Default of a setting that may be an argument of the step's function, for which None and False mean something."""
+    """Default of an option that may be passed on to the step's function, where None and False are real values."""
 
     def __repr__(self) -> str:
         return "NOT_GIVEN"
@@ -123,7 +123,7 @@ NOT_GIVEN: Final = _NotGiven()
 
 
 class _Unsaid(str):
-    """A default that can be told from the same word, given."""
+    """A default string that can be distinguished, by identity, from the same string passed explicitly."""
 
     __slots__ = ()
 
@@ -147,15 +147,15 @@ class DidNotHappen:
 class WithSteps(msgspec.Struct, frozen=True):
     """Given as ``resolve=``, it lets the function of a step that must not be repeated take steps, call and ask.
 
-    If that function is called again, it finds what it had done.
+    If that function is called again, these are replayed from their records.
     """
 
     again: Callable[[list[str]], bool | InDoubt]
-    """Whether a function that was cut off is called again. It gets the names of the steps that this has begun, and is
-    not asked if records may be lost. `InDoubt` gives the reason why a person has to decide. A drain also asks it
+    """Decides whether an interrupted function is called again, given the names of the steps that it started. It is
+    not asked if records may be lost. `InDoubt` gives the reason why an operator has to decide. A drain also asks it
     while the function runs, to learn whether it may suspend the step."""
     resolve: Callable[[str], Any] | None = None
-    """The step's resolver, if it is not."""
+    """The resolver to use if the function is not called again."""
 
 
 class NotDone(Exception):
@@ -166,7 +166,7 @@ class NotDone(Exception):
 
 
 class StepFailed(Exception):
-    """Raised by a step's function: the step has ended without a result. This is recorded, and raised again each time."""
+    """Raised by a step's function: the step has failed for good. This is recorded, and raised again on each replay."""
 
     def __init__(self, *arguments: object) -> None:  # else `inspect.signature` finds none
         super().__init__(*arguments)
@@ -180,7 +180,7 @@ class QuestionExpired(TimeoutError):
 
 
 class Parking(SnapshotError):
-    """Abstract: the turn cannot go on until somebody outside has made a decision. Its message stays the next to handle.
+    """Base class: the turn cannot continue until an operator has made a decision. Its message stays next in line.
 
     The turn is parked even if its handler catches this error.
 
@@ -196,7 +196,7 @@ class Parking(SnapshotError):
     passing = False
     """The resolver raised. The turn runs again by itself after a pause, and asks it once more."""
     why = ""
-    """What has happened, without the agent and the way out."""
+    """The cause, without the agent's id and the remedy."""
     call = ""
     """What the turn calls if the step did not happen; empty: that step."""
 
@@ -208,21 +208,24 @@ class Parking(SnapshotError):
         self.result = result
         super().__init__(sentence)
 
-    def saying(self, why: str, way_out: str = "", call: str = "") -> Self:
-        """Give it its words. The page shows only `why`, since it has buttons for the way out."""
-        way_out = way_out or (
-            f"Check. If it has not happened, run `cleancut effects settle {self.token} --did-not-happen`; if it has, give --result with what it returned"
+    def saying(self, why: str, remedy: str = "", call: str = "") -> Self:
+        """Set the error's message. The web page shows only `why`, because it has buttons for the remedy."""
+        remedy = remedy or (
+            f"Check whether it took effect. If not, run `cleancut steps settle {self.token} --did-not-happen`; "
+            "if it did, give --result with what it returned"
         )
-        self.why, self.call, self.args = why, call, (f"agent {self.agent}: {why}. {way_out}",)
+        self.why = why
+        self.call = call
+        self.args = (f"agent {self.agent}: {why}. {remedy}",)
         return self
 
 
 class StepUndecided(Parking):
-    """A step was begun and has no recorded end, and nobody here can tell whether it happened."""
+    """A step was started and has no recorded outcome, so it is unknown whether it took effect."""
 
     cause: Literal["in-doubt", "diverged"] = "in-doubt"
     looks = 0
-    """For the participant: how often it has looked whether the tools beside this step have ended."""
+    """Internal: how many times the runtime has checked whether the concurrent tools have finished."""
     definite = False
 
 
@@ -230,8 +233,8 @@ class StepDiverged(Parking):
     """The turn ran again, and a step that was done now has another intent.
 
     Attributes:
-        recorded: The recorded arguments, for people.
-        wanted: The arguments now, for people.
+        recorded: The recorded arguments, formatted for display.
+        wanted: The current arguments, formatted for display.
     """
 
     cause: Literal["in-doubt", "diverged"] = "diverged"
@@ -243,9 +246,9 @@ class StepDiverged(Parking):
         self.wanted = wanted
         super().__init__(agent, step, token, intent, result)
         self.saying(
-            f"step {step} was done with {recorded}, and the same place now wants {wanted}",
-            f"Take the recorded result (`cleancut effects settle {token} --take-recorded`), or leave out of intent=... what "
-            "may differ",
+            f"step {step} was done with {recorded}, but the replay now wants {wanted}",
+            f"Take the recorded result (`cleancut steps settle {token} --take-recorded`), "
+            "or omit the arguments that may differ from intent=...",
             shown_call(step, wanted),
         )
 
@@ -280,7 +283,7 @@ class TurnSteps:
         self.positions: dict[tuple[Kind, str], int] = {}
         """The next ordinal for each kind and name."""
         self.asked: set[Position] = set()
-        """Positions that the turn came to."""
+        """The positions that the turn has reached."""
         self.total = 0
         self.result_bytes = 0
         self.running = 0
@@ -290,7 +293,7 @@ class TurnSteps:
         self.futures: list[Cancellable] = []
         """What calls wait for. These waits are cancelled when the turn is over."""
         self.tokens: dict[str, None] = {}
-        """Tokens of the places that the turn came to, in order."""
+        """The ids of the steps and questions that the turn has reached, in order."""
         self.failed = False
         """The turn has ended with an error."""
         self.timed_out = False
@@ -298,7 +301,7 @@ class TurnSteps:
         self.parking: Parking | None = None
         """Why the turn is to be parked, even if its handler catches the error; None: it is not."""
         self.broken: BaseException | None = None
-        """The attempt fails with this error of one of its tasks, whatever its handler makes of being cancelled for it."""
+        """An error from one of the turn's tasks. It fails the attempt even if the handler ignores the cancellation."""
 
     def place(self, kind: Kind, name: str, key: bytes = b"") -> int:
         """Give a call its ordinal. A call with a key needs none and gets 0.
@@ -316,21 +319,21 @@ class TurnSteps:
         return ordinal
 
     def come_to(self, place: str, token: str) -> None:
-        """A call has this token. If that is not its place's own, another turn may have the latter, and says itself when it is over."""
+        """Record a call's id. If it differs from the position's own id, drop that one: another turn may be using it."""
         if token != place:
             self.tokens.pop(place, None)
         self.tokens[token] = None
 
     def check_over(self, agent: str, given_up: int = 0) -> None:
-        """Raise if the turn cannot commit, because it is to be parked or calls that it has not `given_up` still run."""
+        """Raise if the turn cannot commit: it is to be parked, or calls other than the abandoned ones still run."""
         if self.parking is not None:
             raise self.parking
         if self.broken is not None:
             raise self.broken
         if self.running > given_up:
             raise LocalProtocolError(
-                f"agent {agent}: the turn ended while {self.running} of its steps were running; await them: what a turn "
-                "started must not outlive it"
+                f"agent {agent}: the turn ended while {self.running} of its steps were running; await them: "
+                "what a turn started must not outlive it"
             )
 
 
@@ -344,21 +347,21 @@ class Call(msgspec.Struct, kw_only=True):
     """Encoded; empty: the author gave none."""
     intent: bytes
     declared: bytes
-    """What the intent is the digest of."""
+    """The encoded arguments of which `intent` is the digest."""
     compared: bytes
-    """See `Entry.arguments`."""
+    """The digest of all arguments (`Entry.arguments`)."""
     tells: bool
     """The intent is not empty, so it can tell this call from others of the same name."""
     shown: str
     diverged: OnDiverged
     result: Schema
-    """Of what is recorded: the answer, the result, or what a codec makes of that."""
+    """The schema of the recorded value: the answer, the result, or the codec's output."""
     place: str = ""
-    """Its token, once the call has begun."""
+    """The id derived from its position. This and the next two fields are set when the call starts."""
     turn_id: bytes = b""
-    """Of its turn, from then on. A step that was given up may run on after a commit."""
+    """Its turn's id, kept because an abandoned step may continue after a commit."""
     begun_by: FencingToken | None = None
-    """The life in which its turn ran, from then on. A step may run on after a rollback, too."""
+    """The fencing token under which its turn ran, kept because a step may also continue after a rollback."""
     holds: bytes = b""
     """This and the next eight: see `Traits`."""
     owner: str = ""
@@ -376,9 +379,9 @@ class Call(msgspec.Struct, kw_only=True):
     by_input: bool = False
     """See `participant.agents.steps.inputs`."""
     traits: Traits | None = None
-    """Set when it has its place."""
+    """Set once it has been matched to a position."""
     course: Course | None = None
-    """Of a step, from just before its claim; None: no history is kept."""
+    """A step's execution summary for the history, set just before its claim. None if no history is kept."""
 
     @property
     def position(self) -> Position:
@@ -390,7 +393,7 @@ class StepCall(Call, kw_only=True):
     """One step as it was called."""
 
     again: bool = False
-    """If its recorded end is out of date, the function runs again, and what it returns then counts."""
+    """If the recorded outcome is out of date, the function runs again, and its new result is used."""
     kind = Kind.STEP
     function: Callable[..., Any]
     arguments: tuple[Any, ...]
@@ -411,11 +414,11 @@ class StepCall(Call, kw_only=True):
     inside: str = ""
     """The token with which the names of its own steps end (`participant.agents.steps.nested`)."""
     claim: bytes = b""
-    """Under which its function was last called."""
+    """The claim id under which its function was last called."""
     has_steps: bool = False
     """Its function has taken a step, called or asked."""
     files: str = ""
-    """Once its function has been called by an agent with workspaces: the note that says which of them have changed."""
+    """The note that lists the workspaces which the function changed. Set after the call, if the agent has any."""
     files_in_doubt: bool = False
     """It was interrupted, and its changes to a workspace cannot be reverted. So it is not repeated by itself."""
 
@@ -429,7 +432,7 @@ class AskCall(Call, kw_only=True):
 
 
 class DoubtfulStep(msgspec.Struct, frozen=True, kw_only=True):
-    """A step that was begun and has no recorded end."""
+    """A step that was started and has no recorded outcome."""
 
     step: str
     """Its name."""
@@ -446,15 +449,15 @@ class Steps(Protocol):
 
     @property
     def trails(self) -> object:
-        """Keeps trails in the effect ledger (`participant.runtime.execution.replay.run.TrailLedger`)."""
+        """Stores replay histories in the effect ledger (`participant.runtime.execution.replay.run.TrailLedger`)."""
         ...
 
     async def in_doubt(self, agents: Collection[str]) -> tuple[DoubtfulStep, ...]:
-        """Steps of these agents that have no recorded end and do not run here now; oldest first."""
+        """These agents' steps that have no recorded outcome and are not running here, oldest first."""
         ...
 
     def step(self, context: Context, calls: TurnSteps, call: Call) -> Awaitable[Any]:
-        """Do a step or ask a question, or return its recorded end."""
+        """Execute a step or ask a question, or return its recorded outcome."""
         ...
 
     def token_of(self, lineage: str, turn_id: bytes, position: Position, number: int) -> str:
@@ -466,30 +469,30 @@ class Steps(Protocol):
         ...
 
 
-def encode_given(schema: Schema | None, value: object, what: str) -> bytes:
-    """Encode a result or an answer that comes from somebody outside.
+def encode_given(schema: Schema | None, value: object, label: str) -> bytes:
+    """Encode a result or an answer that an operator or a client supplied.
 
     Args:
         schema: The type that it must have; None: the type is not known here.
         value: A value of this type, or plain data of the same form.
-        what: For the error.
+        label: Names the value in errors.
 
     Raises:
         Unsavable: The value does not fit the type.
     """
     if schema is not None:
         with contextlib.suppress(Unsavable):
-            return _bounded(encode_result(schema, value, "", what), value, "", what)
+            return _bounded(encode_result(schema, value, "", label), value, "", label)
     own = Schema(type(value)) if is_message_type(type(value)) else PLAIN
-    data = encode_plain(own, value, "", what)
+    data = encode_plain(own, value, "", label)
     if schema is not None:
         try:
-            made = schema.construct(data)
+            constructed = schema.construct(data)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, ValueError) as error:
-            raise Unsavable("", what, type_name(value), f"{schema.shown} is wanted: {error}") from None
-        if not schema.is_encoding_of(data, made):
-            data = schema.encode(made, "", what)
-    return _bounded(data, value, "", what)
+            raise Unsavable("", label, type_name(value), f"{schema.shown} is wanted: {error}") from None
+        if not schema.is_encoding_of(data, constructed):
+            data = schema.encode(constructed, "", label)
+    return _bounded(data, value, "", label)
 
 
 def encode_result(schema: Schema, value: object, agent: str, step: str, codec: Codec | None = None) -> bytes:
@@ -498,15 +501,15 @@ def encode_result(schema: Schema, value: object, agent: str, step: str, codec: C
     Raises:
         Unsavable: It cannot be saved, or is too long.
     """
-    what = f"result of {step}"
+    label = f"result of {step}"
     if codec is not None:
         try:
             value = codec.encode(value)
         except (Exception, SystemExit) as error:
-            raise Unsavable(agent, what, type_name(value), f"its codec raised {describe(error)}") from error
+            raise Unsavable(agent, label, type_name(value), f"its codec raised {describe(error)}") from error
     # Without an agent it comes from outside, and may be the answer to a question.
     unannotated = agent and schema.declared is Any
-    data = encode_unannotated(value, agent, what) if unannotated else encode_equal(schema, value, agent, what)
+    data = encode_unannotated(value, agent, label) if unannotated else encode_equal(schema, value, agent, label)
     return _bounded(data, value, agent, step, STEP_RESULT_BYTES_MAX)
 
 
@@ -516,14 +519,14 @@ def _bounded(data: bytes, value: object, agent: str, step: str, size_max: int = 
             agent,
             f"result of {step}",
             type_name(value),
-            f"{len(data)} bytes; at most {size_max} are kept",
+            f"{len(data)} bytes; at most {size_max} can be recorded",
         )
     return data
 
 
 def finished_of(entry: Entry) -> FinishedStep:
-    """What a turn's journal keeps of an entry of the effect ledger that has an end."""
-    assert entry.ended, "only an end is kept"
+    """Convert a finished effect ledger entry to a journal entry."""
+    assert entry.ended, "the journal holds only finished steps"
     return FinishedStep(
         message_id=entry.message_id,
         kind=str(entry.kind),
@@ -541,7 +544,7 @@ def finished_of(entry: Entry) -> FinishedStep:
 
 
 def outcome_of(finished: FinishedStep, schema: Schema, agent: str) -> Any:  # noqa: ANN401 - of the declared type
-    """What a call with a recorded end returns.
+    """Return or raise a call's recorded outcome.
 
     Raises:
         StepFailed: The step ended without a result.
@@ -552,11 +555,11 @@ def outcome_of(finished: FinishedStep, schema: Schema, agent: str) -> Any:  # no
         raise decode_error(finished.result) if finished.result else StepFailed(finished.reason)
     if finished.state == State.EXPIRED:
         raise QuestionExpired(f"agent {agent}: nobody answered in time: {finished.shown}")
-    what = f"result of {finished.name}" if finished.kind == Kind.STEP else "answer"
+    label = f"result of {finished.name}" if finished.kind == Kind.STEP else "answer"
     try:
         return read_result(schema, finished.result) if finished.kind == Kind.STEP else schema.read(finished.result)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, ValueError) as error:
-        raise Unsavable(agent, what, "what is recorded", f"it does not fit the declared type: {error}") from None
+        raise Unsavable(agent, label, "what is recorded", f"it does not fit the declared type: {error}") from None
 
 
 PLAIN: Final = Schema(Any)
@@ -571,12 +574,12 @@ def is_async(function: Callable[..., Any]) -> bool:
     return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(call)
 
 
-def nanoseconds(timeout: object, what: str) -> int:
-    """A timeout in seconds, checked."""
+def nanoseconds(timeout: object, label: str) -> int:
+    """Validate a timeout in seconds, and convert it to nanoseconds."""
     if not isinstance(timeout, int | float):
-        raise ValueError(f"{what}: the timeout is {timeout!r}; give a number of seconds")  # noqa: TRY004 - one error for all bad limits
+        raise ValueError(f"{label}: the timeout is {timeout!r}; give a number of seconds")  # noqa: TRY004 - one error for all bad limits
     if not 0 < timeout <= TIMEOUT_SECONDS_MAX:
         raise ValueError(
-            f"{what}: the timeout is {timeout!r} seconds; it must be above 0 and at most {TIMEOUT_SECONDS_MAX}"
+            f"{label}: the timeout is {timeout!r} seconds; it must be above 0 and at most {TIMEOUT_SECONDS_MAX}"
         )
     return round(timeout * 1_000_000_000)

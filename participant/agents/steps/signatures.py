@@ -1,9 +1,9 @@
 """`Context.step` as type checkers see it: its first three arguments must fit the step's function.
 
-Python's types cannot say "the function's parameters, less ``token``, and some options besides". So a call is matched by
-the number of its positional arguments. A wrong type and an argument too many are found. A missing argument and a wrong
-keyword are not; `functools.partial` has keywords checked. The form with `ParamSpec` takes literals, such as ``[]``, whose
-type follows only from the function.
+Python's types cannot express "the function's parameters, minus ``token``, plus some options". So overloads match a call
+by its number of positional arguments. They catch a wrong type and an extra argument, but not a missing argument or a
+wrong keyword; use `functools.partial` to have keywords checked. The `ParamSpec` overload accepts literals, such as
+``[]``, whose type can be inferred only from the function.
 """
 
 # ruff: noqa: ANN401 - the function's own arguments

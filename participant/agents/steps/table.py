@@ -1,31 +1,35 @@
-"""Says what a step or a question is: recorded, to be done, or for a person to decide (P7, P11, P14). Pure.
+"""The decision table for a step or question: replay its record, execute it, or ask an operator. No I/O.
 
-The first row that fits counts. ``charge`` is a step that must not be repeated, in a turn that has run before.
+A step is *claimed* in the effect ledger under its id (*token*) before it runs, and its outcome is recorded afterwards.
+The turn's *journal*, which epochs save, also has the outcomes. The *intent* is the digest of the arguments that must
+not change. A failed step that is retried starts a new *round* with a new id.
 
-=====================  ===========================================================================  ====================
-row                    example                                                                      verdict
-=====================  ===========================================================================  ====================
-no past                The turn runs for the first time, and ``charge`` has no key.                 `Do`
-claimed before         The process died between the claim of ``charge`` and its end.                `Resolve` or `Park`
-ended                  The effect ledger has the receipt.                                           `Recorded`
-spelled otherwise      An earlier release has printed the message's id in its key in another way.   `Move`
-fails the beginning    A step of ``on_start`` has failed, and the code is corrected since.          `Move`
-in the journal         The last epoch has the receipt.                                              `Recorded`
-cancelled              The turn is cancelled, and no run has finished ``charge``.                   `Need`
-no token yet           A rollback has undone turns, and one of them may have made this charge.      `Need`
-has raised             The handler has caught an error of ``charge``, and has acted on it.          `Raised`
-keyed otherwise        New code has given ``charge`` a key, and the journal has it without one.     `Recorded`
-left over              ``charge`` is new, and the turn has not come to ``pay``, which it has done.  `Park` or `Copy`
-cancelled and new      The turn is cancelled, and a person has said that ``charge`` is not ``pay``. `Need`
-name is taken          ``Refunds.create`` has a key that ``Charges.create`` has had.                `Move`
-undone by a user       A user has undone an equal ``charge``, and this turn replaces that one.      `Copy` or in doubt
-cannot be known        The agent's former effect ledger cannot be asked here, or a gap is open.     `Do`, in doubt
-new                    Nothing says that ``charge`` was begun.                                      `Do`
-=====================  ===========================================================================  ====================
+The first matching row wins. In the examples, ``charge`` must not be repeated, and its turn has run before.
 
-`Do` begins with a claim, and the ledger may answer that it knows the token. The table is then asked again, with that entry.
-An end with other arguments is no answer for the call: see `_with_end`. What a row needs and nobody has read yet is never
-taken as absent. The verdict is `Need` then.
+===================  ===========================================================================  ====================
+row                  example                                                                      verdict
+===================  ===========================================================================  ====================
+first run            The turn runs for the first time, and ``charge`` has no key.                 `Do`
+claimed before       The process died between the claim of ``charge`` and its outcome.            `Resolve` or `Park`
+ended                The effect ledger has the receipt.                                           `Recorded`
+legacy encoding      An earlier release formatted the message id in its key differently.          `Move`
+blocks startup       A step of ``on_start`` failed, and the code has been fixed since.            `Move`
+in the journal       The last epoch has the receipt.                                              `Recorded`
+cancelled            The turn is cancelled, and no run has finished ``charge``.                   `Need`
+no token yet         A rollback has undone turns, and one of them may have made this charge.      `Need`
+has raised           The handler caught an error from ``charge``, and acted on it.                `Raised`
+key changed          New code has given ``charge`` a key, and the journal has it without one.     `Recorded`
+unmatched            ``charge`` is new, and the replay has not reached the recorded ``pay``.      `Park` or `Copy`
+cancelled and new    The turn is cancelled, and an operator said that ``charge`` is not ``pay``.  `Need`
+name is taken        ``Refunds.create`` uses a key that ``Charges.create`` has used.              `Move`
+undone by a user     A user has undone an equal ``charge``, and this turn replaces that one.      `Copy` or in doubt
+cannot be known      The agent's former effect ledger is unreachable, or may have lost records.   `Do`, in doubt
+new                  There is no sign that ``charge`` was started.                                `Do`
+===================  ===========================================================================  ====================
+
+`Do` starts with a claim, and the ledger may answer that it already has the id. The table is then evaluated again with
+that entry. An outcome recorded for other arguments is not used by default: see `_with_end`. Data that has not been read
+is never assumed to be absent: the verdict is then `Need`.
 """
 
 from __future__ import annotations
@@ -56,7 +60,7 @@ from protocol.control.gaps import Gap
 from protocol.epochs.journal import FinishedStep, Position
 
 COPYING: Final = b"copies a result."
-"""The `Entry.claim_id` of a `Copy`. The claim has the result, so a crash before its end leaves nothing to be done."""
+"""The `Entry.claim_id` of a `Copy`. The claim contains the result, so the copy can be completed after a crash."""
 
 
 class Spelling(msgspec.Struct, frozen=True):
@@ -76,7 +80,7 @@ class Reuse(msgspec.Struct, frozen=True):
 
 
 def _no_token(position: Position, _round: int) -> str:
-    raise AssertionError(f"no row needs the token of {position} once a claim is known that has no end")
+    raise AssertionError(f"no row needs the token of {position} once an unfinished claim is known")
 
 
 class Facts(msgspec.Struct, kw_only=True):
@@ -91,32 +95,32 @@ class Facts(msgspec.Struct, kw_only=True):
     failed_before: bool = False
     """An attempt of the turn has failed."""
     unheard: Collection[str] = ()
-    """Effect ledgers that may know of the agent's steps, and cannot be asked here."""
+    """Unreachable effect ledgers that may have records of the agent's steps."""
     gap: Gap | None = None
-    """A time of which all effect ledgers may have lost steps."""
+    """A period for which all effect ledgers may have lost records."""
     spelling: Spelling | None = None
     """None: all releases encode the call alike."""
     error: bytes | None = None
     """What an earlier run has seen this call raise."""
     shares_position: bool = False
-    """The journal's end at its position may be that of another call with the same key."""
+    """The journal's outcome at this position may belong to another call with the same key."""
     cancelled: bool = False
     """The turn is cancelled, and the code that makes the call does not know that."""
     has_ended: bool = False
     """An earlier run has seen it end."""
     renamed: bool = False
-    """It may be the new name of a step whose end an earlier run has seen."""
+    """It may be the new name of a step whose outcome an earlier run has seen."""
     passes_steps: bool = False
-    """The turn has not come to all steps that it has done before."""
+    """The replay has not reached all the steps that earlier runs executed."""
 
     token: str = ""
-    """That of its place, or of the step that it takes over from an undone turn; "": not read."""
+    """The id of its position, or of the step that it takes over from a rolled-back turn. Empty until read."""
     unclear: str = ""
-    """Why nobody can tell whether an undone turn has made it."""
+    """Why it is unknown whether a rolled-back turn executed it."""
     alike: FinishedStep | None = None
-    """An end in the journal of an equal call, which had a key if this one has none, or the other way round."""
+    """The journal's outcome of a call that differs only in having, or not having, a key."""
     left_over: list[Entry] | None = None
-    """The steps that the turn does not come to, and that were or may have been done; None: not read."""
+    """The unmatched steps that were or may have been executed. None until read."""
     undone: str = ""
     """The token of a step that a user has undone, and that this call may repeat."""
     reuse: Reuse | None = None
@@ -124,12 +128,12 @@ class Facts(msgspec.Struct, kw_only=True):
     entries: dict[str, Entry | None] = {}
     """What was read of the effect ledger, by token."""
     claimed: Known | None = None
-    """What has come of `Do`: an entry with its end, or somebody's claim."""
+    """The result of `Do`: a finished entry, or an existing claim."""
     person_refused: bool = False
-    """A person was asked whether it may take an end with other arguments."""
+    """An operator was asked, and refused to accept an outcome that was recorded for other arguments."""
 
     def may_lack_calls(self) -> bool:
-        """Whether the agent may have made calls of which the effect ledger at hand knows nothing."""
+        """Whether the agent may have made calls that are missing from the available effect ledger."""
         return bool(self.unheard) or self.gap is not None
 
     def entry(self, token: str) -> Entry | None:
@@ -139,7 +143,7 @@ class Facts(msgspec.Struct, kw_only=True):
         return self.entries[token]
 
     def was_begun(self, token: str) -> Entry | None:
-        """The same, unless that step certainly did not happen."""
+        """The ledger's entry, unless that step certainly did not happen."""
         entry = self.entry(token)
         return None if entry is None or entry.state is State.RELEASED else entry
 
@@ -156,7 +160,7 @@ class _UnreadError(Exception):
 
 
 class Recorded(msgspec.Struct, frozen=True):
-    """The call has this end."""
+    """Replay this recorded outcome."""
 
     end: FinishedStep
 
@@ -172,9 +176,9 @@ class Do(msgspec.Struct, frozen=True):
 
     token: str
     doubt: str = ""
-    """Why the call is not made although the token was free. The claim lets a resolver or a person say what has happened."""
+    """Why the call must not run although its id was free. The claim lets a resolver or an operator settle it."""
     for_a_person: bool = False
-    """No resolver can say it, since it may have happened under another token."""
+    """Only an operator can settle it, because it may have happened under another id."""
     gaps: tuple[str, ...] = ()
     """The names of the gaps that cause `doubt`."""
 
@@ -193,7 +197,7 @@ class Park(msgspec.Struct, frozen=True):
 
 
 class Copy(msgspec.Struct, frozen=True):
-    """The call is a step that was undone, or that is left over. Record this result under the token."""
+    """The call repeats an undone or unmatched step. Record this result under the token."""
 
     token: str
     result: bytes
@@ -201,12 +205,12 @@ class Copy(msgspec.Struct, frozen=True):
 
 
 class Move(msgspec.Struct, frozen=True):
-    """The call belongs to another place. Ask again from there."""
+    """The call belongs to another position. Evaluate the table again there."""
 
     name: str
     key: bytes
     behind: FinishedStep | None = None
-    """The end that makes it go to the next round of its position (`participant.agents.failures.failed_steps`)."""
+    """The outcome that moves it to the next round of its position (`participant.agents.failures.failed_steps`)."""
 
 
 class Source(Enum):
@@ -218,17 +222,17 @@ class Source(Enum):
     UNDONE = "undone"
     """`Facts.reuse`."""
     CANCELLATION = "cancellation"
-    """Wait. The call goes on only if the turn cannot end without it."""
+    """Wait. The call continues only if the turn cannot end without it."""
 
 
 class Need(msgspec.Struct, frozen=True):
-    """Find this out, and ask again. A text is the token of an entry."""
+    """Read this, and evaluate the table again. A string is the id of a ledger entry."""
 
     what: str | Source
 
 
 class Ask(msgspec.Struct, frozen=True):
-    """Ask a person whether the call may take this end, although its arguments are others."""
+    """Ask an operator whether the call may use this outcome, although its arguments differ."""
 
     token: str
     end: FinishedStep
@@ -238,7 +242,7 @@ Verdict: TypeAlias = Recorded | Raised | Do | Resolve | Park | Copy | Move | Nee
 
 
 def decide(call: Call, facts: Facts | Known | None) -> Verdict:
-    """What a call is. One that certainly has no past needs no `Facts`: give None, and after `Do` its own end."""
+    """Evaluate the table. A call that certainly never ran needs no `Facts`: pass None, and after `Do` its outcome."""
     if facts is None:
         return Do(call.place)
     if isinstance(facts, Known):
@@ -258,8 +262,8 @@ def _claimed_before(call: Call, facts: Facts) -> Verdict | None:
     entry = facts.claimed.entry
     owner = owner_in(entry.traits) if call.key else ""
     if is_another(owner, call.owner) and entry.accepted != call.intent:
-        if longer := with_class(call.name, call.owner):
-            return Move(longer, call.key)
+        if qualified := with_class(call.name, call.owner):
+            return Move(qualified, call.key)
         why = f"{entry.shown} by another function of that name ({owner}; name=... tells them apart)"
         return Park(_diverged(facts.agent, call, entry.token, why))
     if entry.ended:
@@ -286,7 +290,7 @@ def _ended(call: Call, facts: Facts) -> Verdict | None:
     return _unless_begun_anew(call, facts, finished_of(entry), entry.token)
 
 
-def _spelled_otherwise(call: Call, facts: Facts) -> Verdict | None:
+def _legacy_encoding(call: Call, facts: Facts) -> Verdict | None:
     old = facts.spelling
     if old is None or (old.name, old.key) == (call.name, call.key) or call.position in facts.journal:
         return None
@@ -295,7 +299,7 @@ def _spelled_otherwise(call: Call, facts: Facts) -> Verdict | None:
     return Move(old.name, old.key) if known else None
 
 
-def _fails_the_beginning(call: Call, facts: Facts) -> Verdict | None:
+def _blocks_startup(call: Call, facts: Facts) -> Verdict | None:
     if not facts.beginning or not isinstance(call, StepCall):
         return None
     end = facts.journal.get(call.position)
@@ -310,7 +314,7 @@ def _in_the_journal(call: Call, facts: Facts) -> Verdict | None:
 
 
 def _cancelled(call: Call, facts: Facts) -> Verdict | None:
-    """A renamed step may still get the old one's result, on which the turn's tidying may rest."""
+    """A renamed step may still get the old one's result, which the turn's cleanup may depend on."""
     return None if facts.renamed else _cancelled_and_new(call, facts)
 
 
@@ -326,35 +330,35 @@ def _has_raised(_: Call, facts: Facts) -> Verdict | None:
     return None if facts.error is None else Raised(facts.error)
 
 
-def _keyed_otherwise(call: Call, facts: Facts) -> Verdict | None:
+def _key_changed(call: Call, facts: Facts) -> Verdict | None:
     if facts.alike is None or facts.entry(facts.token) is not None:
         return None
     return _unless_begun_anew(call, facts, facts.alike, facts.token)
 
 
-def _left_over(call: Call, facts: Facts) -> Verdict | None:
+def _unmatched(call: Call, facts: Facts) -> Verdict | None:
     """The new step may be an old one under another name, or do the same thing on another branch of the handler."""
     if not facts.passes_steps or call.repeatable or not isinstance(call, StepCall) or facts.was_begun(facts.token):
         return None
     if facts.left_over is None:
         return Need(Source.LEFT_OVER)
     mark = LEFT_OVER + intent_digest(msgspec.msgpack.encode((call.name, call.key, call.intent)))
-    for left in facts.left_over:
-        if left.accepted == mark:
-            return Copy(facts.token, left.result)
+    for unmatched in facts.left_over:
+        if unmatched.accepted == mark:
+            return Copy(facts.token, unmatched.result)
     undecided = [left for left in facts.left_over if not left.accepted.startswith(LEFT_OVER)]
     if not undecided:
         return None
-    left = next((each for each in undecided if each.intent == call.intent), undecided[0])
-    return Park(_is_left_over(facts.agent, left, call, mark))
+    unmatched = next((entry for entry in undecided if entry.intent == call.intent), undecided[0])
+    return Park(_is_left_over(facts.agent, unmatched, call, mark))
 
 
 def _name_is_taken(call: Call, facts: Facts) -> Verdict | None:
-    """The other class's step may have given the plain name back since, as one does that did not happen."""
-    longer = with_class(call.name, call.owner) if call.key else ""
-    if not longer or facts.entry(facts.token_at((call.kind.value, longer, 0, call.key), 0)) is None:
+    """Keep using ``Class.name`` once it has an entry, even if the other class's step has released the plain name."""
+    qualified = with_class(call.name, call.owner) if call.key else ""
+    if not qualified or facts.entry(facts.token_at((call.kind.value, qualified, 0, call.key), 0)) is None:
         return None
-    return None if facts.was_begun(facts.token) else Move(longer, call.key)
+    return None if facts.was_begun(facts.token) else Move(qualified, call.key)
 
 
 def _undone_by_a_user(call: Call, facts: Facts) -> Verdict | None:
@@ -366,7 +370,7 @@ def _undone_by_a_user(call: Call, facts: Facts) -> Verdict | None:
         return Copy(facts.token, facts.reuse.result, facts.reuse.notes)
     if not facts.reuse.doubt:
         return None
-    # The other side knows the old call by the old token, so a resolver would look for the wrong one.
+    # The external service knows the old call by the old id, so a resolver would look up the wrong one.
     doubt = f"may have been done in a turn that was undone ({facts.undone}), and {facts.reuse.doubt}"
     return Do(facts.token, doubt, for_a_person=call.wants_token or call.resolve is None)
 
@@ -394,14 +398,14 @@ def _new(_: Call, facts: Facts) -> Verdict:
 ROWS: Final[tuple[Callable[[Call, Facts], Verdict | None], ...]] = (
     _claimed_before,
     _ended,
-    _spelled_otherwise,
-    _fails_the_beginning,
+    _legacy_encoding,
+    _blocks_startup,
     _in_the_journal,
     _cancelled,
     _no_token_yet,
     _has_raised,
-    _keyed_otherwise,
-    _left_over,
+    _key_changed,
+    _unmatched,
     _cancelled_and_new,
     _name_is_taken,
     _undone_by_a_user,
@@ -423,7 +427,7 @@ def _has_intent(call: Call, facts: Facts, recorded: bytes) -> bool:
 
 
 def _with_end(call: Call, facts: Facts, end: FinishedStep, token: str) -> Verdict:
-    """An end counts if the call has the same intent, or if its author or a person has said that it counts all the same."""
+    """Use an outcome if the intent is the same, or if the step's options or an operator accept the difference."""
     if _has_intent(call, facts, end.intent) or call.diverged == "replay":
         return Recorded(end)
     if (entry := facts.entry(token)) is not None and entry.accepted == call.intent:
@@ -436,31 +440,32 @@ def _with_end(call: Call, facts: Facts, end: FinishedStep, token: str) -> Verdic
 
 
 def _as_if_done(entry: Entry) -> FinishedStep:
-    """A step without an end may have happened."""
+    """Treat an unfinished step as done, because it may have happened."""
     return finished_of(entry if entry.ended else msgspec.structs.replace(entry, state=State.DONE))
 
 
 def before_commit(agent: str, commit: StepCall, left_over: list[Entry]) -> Parking | None:
-    """Why a commit may not leave these steps behind; None: it may. The next turn would not know of them."""
-    left = next((each for each in left_over if not each.accepted.startswith(LEFT_OVER)), None)
-    if left is None:
+    """Park a commit that would leave unmatched steps behind, since the next turn would not know of them."""
+    unmatched = next((entry for entry in left_over if not entry.accepted.startswith(LEFT_OVER)), None)
+    if unmatched is None:
         return None
-    parking = _is_left_over(agent, left, commit, LEFT_OVER + commit.intent)
-    if left.state is State.DONE:
+    parking = _is_left_over(agent, unmatched, commit, LEFT_OVER + commit.intent)
+    if unmatched.state is State.DONE:
         parking.saying(
-            f"step {left.name}{left.shown} was done and is left over: the handler has started again, and calls ctx.commit() "
-            "before it comes to that step. After the commit, the step would be done once more",
-            "Put what was committed before under `if not ctx.committed:`, or commit all the same (`cleancut effects settle "
-            f"{left.token} --did-not-happen`)",
+            f"step {unmatched.name}{unmatched.shown} was done and is left over: "
+            "the restarted handler calls ctx.commit() "
+            "before it reaches that step. After the commit, the step would run a second time",
+            "Put what was committed before under `if not ctx.committed:`, "
+            f"or commit anyway (`cleancut steps settle {unmatched.token} --did-not-happen`)",
         )
     return parking
 
 
-# --- what people are told ---------------------------------------------------------------------------------------------
+# --- messages for operators -------------------------------------------------------------------------------------------
 
 
 def name_of(call: Call) -> str:
-    """A step's name, for people."""
+    """A step's display name."""
     return "question" if isinstance(call, AskCall) else call.name
 
 
@@ -469,14 +474,14 @@ def _why_in_doubt(claim: Entry) -> str:
         return (
             f"may have been done before: its record may be missing because of the gap {', '.join(claim.blocking_gaps)}"
         )
-    return "was begun, and its end is not recorded"
+    return "was started, and its outcome is not recorded"
 
 
 def _diverged(agent: str, call: Call, token: str, recorded: str) -> StepDiverged:
     error = StepDiverged(agent, name_of(call), token, call.intent, call.result, recorded=recorded, wanted=call.shown)
     if call.borrows:
         remedy = (
-            f"If both inputs mean the same, run `cleancut effects settle {token} --take-recorded`. "
+            f"If both inputs mean the same, run `cleancut steps settle {token} --take-recorded`. "
             "Otherwise cancel the message, and send one for the work that remains"
         )
         error.saying(error.why, remedy, error.call)
@@ -484,20 +489,21 @@ def _diverged(agent: str, call: Call, token: str, recorded: str) -> StepDiverged
 
 
 def _unclear(agent: str, call: StepCall, entry: Entry) -> StepUndecided:
-    why = f"step {call.name} {entry.reason}. It may be one of them; a step with key=... is known wherever it comes"
+    why = f"step {call.name} {entry.reason}. It may be one of them; a step with key=... is recognized in any turn"
     return StepUndecided(agent, call.name, entry.token, call.intent, call.result).saying(why)
 
 
 def _is_left_over(agent: str, left: Entry, call: StepCall, mark: bytes) -> Parking:
-    recorded, wanted = f"{left.name}{left.shown}", f"{call.name}{call.shown}"
-    now = f"is left over: the turn runs again, does not come to it, and wants {wanted}"
-    then = shown_call(call.name, call.shown)
+    recorded = f"{left.name}{left.shown}"
+    wanted = f"{call.name}{call.shown}"
+    mismatch = f"is left over: the replay does not reach it, and wants {wanted}"
+    next_call = shown_call(call.name, call.shown)
     if left.state is State.CLAIMED:
-        why = f"step {recorded} was begun and {now}. The first may or may not have happened"
-        return StepUndecided(agent, left.name, left.token, mark, PLAIN).saying(why, call=then)
+        why = f"step {recorded} was begun and {mismatch}. The first may or may not have happened"
+        return StepUndecided(agent, left.name, left.token, mark, PLAIN).saying(why, call=next_call)
     return StepDiverged(agent, left.name, left.token, mark, call.result, recorded=recorded, wanted=wanted).saying(
-        f"step {recorded} was done and {now}",
-        f"If both are one step, take the recorded result (`cleancut effects settle {left.token} --take-recorded`). If the "
-        "new one is still to be done, say --did-not-happen",
-        then,
+        f"step {recorded} was done and {mismatch}",
+        f"If both are one step, take the recorded result (`cleancut steps settle {left.token} --take-recorded`). "
+        "If the new one still has to run, use --did-not-happen",
+        next_call,
     )

@@ -1,4 +1,4 @@
-"""Lets a step say what it has used, such as the tokens of a model. The figures are recorded with its result. Pure."""
+"""Lets a step report its usage, such as model tokens. The figures are recorded with its result. No I/O."""
 
 from __future__ import annotations
 
@@ -20,24 +20,24 @@ _MODEL_CHARS_MAX: Final = 100
 
 
 def report_usage(*, input_tokens: int = 0, output_tokens: int = 0, cost: SupportsFloat = 0.0, model: str = "") -> None:
-    """Say what the step that runs now has used. ``cleancut task show`` adds it up for each task.
+    """Report the running step's usage. ``cleancut task show`` adds it up for each task.
 
     Call it in the function of a step, as often as you like: the figures add up, also over attempts. They are recorded
     with the step's result, so a step that is not done again does not count again. Outside of a step it does nothing.
 
     Args:
-        input_tokens: That a model has read.
-        output_tokens: That it has written.
-        cost: In a currency of your choice, the same for all steps.
-        model: Its name.
+        input_tokens: The number of tokens that the model read.
+        output_tokens: The number of tokens that it generated.
+        cost: The cost in a currency of your choice, the same for all steps.
+        model: The model's name.
 
     Raises:
-        ValueError: A figure is negative, or no finite number.
+        ValueError: A figure is negative or not finite.
     """
     figures = {"input_tokens": int(input_tokens), "output_tokens": int(output_tokens), "cost": float(cost)}
     for name, figure in figures.items():
         if not (0 <= figure < 1 << 53 and math.isfinite(figure)):
-            raise ValueError(f"report_usage: {name} is {figure}; it must be a number from 0 up")
+            raise ValueError(f"report_usage: {name} is {figure}; it must be a non-negative number below 2**53")
     if (step := STEP_SOURCE.get()) is not None:
         _add(step.usage, {**figures, "model": str(model).encode(errors="replace").decode()[:_MODEL_CHARS_MAX]})
 
@@ -49,11 +49,12 @@ def _add(usage: dict[str, Any], more: dict[str, Any]) -> None:
 
 
 def noted(note: str, usage: dict[str, Any], token: str, journal: Iterable[FinishedStep]) -> str:
-    """The notes of a step that is done, with its usage.
+    """Append a finished step's usage to the notes that are stored with its result.
 
-    That includes the usage of the steps inside it, since a turn that runs again does not come to them any more.
+    The usage of nested steps is included, because a replay no longer reaches them.
     """
-    usage, notes = dict(usage), [note]
+    usage = dict(usage)
+    notes = [note]
     for step in journal:
         if step.state == "done" and step_around(step.name) == token and (used := note_in(step.reason, USED)):
             _add(usage, msgspec.json.decode(used))

@@ -1,1 +1,1 @@
-"""What an agent with ``undo=`` keeps of its turns, and the turns that go back. It is imported only when needed."""
+"""Undo, redo and copy for agents with ``undo=``. It is imported only when needed."""

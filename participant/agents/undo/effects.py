@@ -1,6 +1,7 @@
-"""Decides which later turns get the results of the steps that an undo has left standing (P7). Pure.
+"""Decides which later turns reuse the results of steps whose turns a user has undone. No I/O.
 
-An undo reverts state, but not a payment. So the steps of each undone task are kept, and offered to:
+A *task* is all the turns that one input causes. An undo reverts state, but not a payment. So the steps of each undone
+task are kept, and offered to its *heirs*:
 
 * that task itself, if one of its timers fires again;
 * the tasks that replace it. If N tasks from one sender were undone, these are the sender's next N.
@@ -28,18 +29,18 @@ if TYPE_CHECKING:
     from protocol.undo.records import Record
 
 
-def effect_of(made: Made, token: str) -> Effect:
+def effect_of(call: Made, token: str) -> Effect:
     """A step in the form in which it is compared, without its result."""
-    traits = made.traits
-    name = plain_name(made.position[1])
-    intent = traits.equal_by or made.intent
+    traits = call.traits
+    name = plain_name(call.position[1])
+    intent = traits.equal_by or call.intent
     return Effect(token, name, intent, traits.owner, traits.holds, traits.objects, declared=bool(traits.equal_by))
 
 
-def is_effect(made: Made) -> bool:
+def is_effect(call: Made) -> bool:
     """Whether a call must not be repeated after an undo. A step with a key finds its result without help."""
-    kind, _, _, key = made.position
-    return kind == Kind.STEP and not (key or made.traits.harmless or made.traits.repeatable)
+    kind, _, _, key = call.position
+    return kind == Kind.STEP and not (key or call.traits.harmless or call.traits.repeatable)
 
 
 def effects_of(
@@ -53,31 +54,31 @@ def effects_of(
 
     `unended` has the calls that raised or were abandoned, each with `Effect.started`.
     """
-    only_nested = resumable_tools(made.position[1] for made in calls)
-    found = []
-    for made in filter(is_effect, calls):
-        end = journal.get(made.position)
-        if end is None and made.position not in unended:
+    only_nested = resumable_tools(call.position[1] for call in calls)
+    effects = []
+    for call in filter(is_effect, calls):
+        end = journal.get(call.position)
+        if end is None and call.position not in unended:
             continue
         if end is not None and end.state != State.DONE and not end.reason.startswith(DONE_BUT):
             continue
-        effect = effect_of(made, token_at(made.position, round_of(journal, made.position)))
+        effect = effect_of(call, token_at(call.position, round_of(journal, call.position)))
         if effect.token in only_nested:
             continue  # its inner steps stand for it
         if end is None:
-            effect.started = unended[made.position]
+            effect.started = unended[call.position]
         elif end.state == State.DONE:
             effect.done = True
             effect.files = note_in(end.reason, WROTE)
             if len(end.result) <= bytes_max:
                 bytes_max -= len(end.result)
                 effect.result = end.result
-        found.append(effect)
-    return found
+        effects.append(effect)
+    return effects
 
 
 def is_same(old: Effect, new: Effect) -> bool | None:
-    """Whether two steps are equal. None: they have the same intent, and nobody can tell more (P14)."""
+    """Whether two steps are equal. None if they have the same intent, but the rest cannot be compared."""
     if (old.name, old.intent) != (new.name, new.intent) or is_another(old.owner, new.owner):
         return False
     objects = same_objects(old.objects, new.objects)

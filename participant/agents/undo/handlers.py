@@ -1,7 +1,11 @@
-"""The turns of undo, redo and copy.
+"""The internal handlers for the undo, redo and copy commands.
 
-Several agents move as a chain of calls. Each checks that it can go, calls the next one, and goes only when that has gone. An
-agent handles nothing else while it calls, and calls outlast crashes. So all go or none does.
+An undo that spans several agents is a chain of `Move` calls. Each agent checks that it can revert, calls the next one,
+and reverts only after that one has. An agent handles nothing else while it calls, and calls survive crashes. So either
+all agents revert or none does.
+
+The first agent plans the chain from read-only queries (`Look`). Each agent's *stamp* changes with its undo stack, and
+shows whether the plan is still current.
 """
 
 from __future__ import annotations
@@ -49,67 +53,75 @@ _COPY_SECONDS: Final = 600
 
 
 def handler_of(name: str) -> tuple[Callable[[bytes], Any], Handler] | None:
-    """Decoder and handler of an order; None: there is no such order."""
+    """The decoder and handler of a command, or None if there is no such command."""
     return (partial(msgspec.msgpack.decode, type=_ORDERS[name]), Handler(name, _obey)) if name in _ORDERS else None
 
 
-async def _obey(_agent: object, ctx: Context, order: Undo | Redo | Copy | Move) -> Any:  # noqa: ANN401 - plain data
+async def _obey(_agent: object, ctx: Context, command: Undo | Redo | Copy | Move) -> Any:  # noqa: ANN401 - plain data
     host = cast("AgentHost", ctx.host)
-    if isinstance(order, Move) == (ctx.source == OUTSIDE):
-        return refusal(Refused("bad-message", f"{ctx.source} cannot give this order"))
+    if isinstance(command, Move) == (ctx.source == OUTSIDE):
+        return refusal(Refused("bad-message", f"{ctx.source} is not allowed to send this command"))
     try:
         demand_undo(host.id, host.agent.__cleancut_undo__)
         turn = _Order(host, ctx)
-        if isinstance(order, Copy):
-            changes = await turn.copy(order)
+        if isinstance(command, Copy):
+            changes = await turn.copy(command)
         else:
-            changes = await (turn.move(order) if isinstance(order, Move) else turn.lead(order))
+            changes = await (turn.move(command) if isinstance(command, Move) else turn.lead(command))
     except Refused as error:
         return refusal(error)
     return msgspec.to_builtins(UndoReport(done=True, agents=changes))
 
 
 class _Order:
-    """Its methods raise `Refused` before they change anything."""
+    """Executes one command within a turn. Its methods raise `Refused` before they change anything."""
 
     def __init__(self, host: AgentHost, ctx: Context) -> None:
-        self._host, self._ctx, self._keeper = host, ctx, cast("Keeper", host.undo)
+        self._host = host
+        self._ctx = ctx
+        self._keeper = cast("Keeper", host.undo)
         self._past = self._keeper.past()
 
     def _ask(self, agent: str, look: Look, seconds: float = UNDO_LOOK_SECONDS) -> Awaitable[Any]:
         return self._ctx.call(agent, look, answer=Any, timeout=seconds, diverged="anew")
 
-    async def lead(self, order: Undo | Redo) -> list[AgentChange]:
-        view, why = self._past.view(), ""
-        for attempt, pause in enumerate((*UNDO_PAUSES, None)):
-            places, ties = await Domino(self._host.id, view, self._ask, Look(attempt=attempt)).plan(order)
-            why = "; ".join(each.why for each in ties[:3])
+    async def lead(self, command: Undo | Redo) -> list[AgentChange]:
+        """Plan an undo or redo across agents and start the chain, retrying while the obstacles are temporary."""
+        view = self._past.view()
+        why = ""
+        for attempt, delay in enumerate((*UNDO_PAUSES, None)):
+            places, obstacles = await Domino(self._host.id, view, self._ask, Look(attempt=attempt)).plan(command)
+            why = "; ".join(obstacle.why for obstacle in obstacles[:3])
             try:
-                if not ties:
-                    return await self.move(Move(bytes(self._ctx.message_id), places, order.overwrite or msgspec.UNSET))
+                if not obstacles:
+                    return await self.move(
+                        Move(bytes(self._ctx.message_id), places, command.overwrite or msgspec.UNSET)
+                    )
             except Refused as error:
-                # After a rollback the first looks are the recorded ones, and messages may have come in another order.
+                # After a rollback the first queries are replayed, while messages may have arrived in another order.
                 if error.code != _OUTDATED:
                     raise
                 why = str(error)
-            if pause is None or not all(each.passing for each in ties):
+            if delay is None or not all(obstacle.passing for obstacle in obstacles):
                 break
-            await self._ctx.sleep(pause)
+            await self._ctx.sleep(delay)
         raise Refused("tied", f"nothing has changed: {why}. To change only {self._host.id}, give alone=True")
 
     def _is_outdated(self, stamp: bytes) -> bool:
-        # The stamp does not show all that has held a move up. Hooks leave it as it is, and after a rollback a plan may name
-        # the very stamp that the agent has after the turns in the way.
+        # The stamp does not reflect everything that can delay a move: `on_restored` leaves it unchanged, and after a
+        # rollback a plan may name exactly the stamp that the agent has after the intervening turns.
         held_up = MARK in self._host.journals.get(self._ctx.turn_id, ())
         return (held_up or stamp != self._past.head.stamp or bool(self._host.retries)) and not self._keeper.is_bound()
 
     async def move(self, move: Move) -> list[AgentChange]:
-        host, past, files = self._host, self._past, self._host.files
-        at = next((at for at, each in enumerate(move.places) if each.agent == host.id), None)
-        if at is None or (at and self._is_outdated(move.places[at].stamp)):
-            raise Refused(_OUTDATED, f"{host.id} has just got other work")
+        host = self._host
+        past = self._past
+        files = self._host.files
+        index = next((index for index, place in enumerate(move.places) if place.agent == host.id), None)
+        if index is None or (index and self._is_outdated(move.places[index].stamp)):
+            raise Refused(_OUTDATED, f"{host.id} has just received other work")
         with self._or_refused():
-            goal = past.goal(move.places[at].first)
+            goal = past.goal(move.places[index].first)
             writes = goal.state.writes()
             is_undo = goal.end < past.head.end
             reverted = FileResult({}, {}, [])
@@ -117,52 +129,53 @@ class _Order:
             if files is not None:
                 why = "an undo" if is_undo else "a redo"
                 reverted = await files.manager.undo.revert(goal.files, why, overwrite=bool(move.overwrite))
-        if at == 0:
+        if index == 0:
             move = replace(move, timer_tasks=goal.timer_tasks())
-        others = await self._pass_on(move, at + 1)
+        others = await self._pass_on(move, index + 1)
         outcome = UNDONE if is_undo else REDONE
         past.go(goal, move, self._keeper.timers(goal.timers), Trees("", 0, reverted.before, reverted.after))
         self._become(writes, goal.timers, reverted)
         self._keeper.moved = self._ctx, past, outcome, messages_in(goal.records)
         return [add_conflicts(summary(host, goal), reverted.conflicts), *others]
 
-    async def _pass_on(self, move: Move, at: int) -> list[AgentChange]:
-        if at == len(move.places):
+    async def _pass_on(self, move: Move, index: int) -> list[AgentChange]:
+        if index == len(move.places):
             return []
         try:
-            answer = await self._ctx.call(move.places[at].agent, move, answer=Any, timeout=None, diverged="replay")
+            answer = await self._ctx.call(move.places[index].agent, move, answer=Any, timeout=None, diverged="replay")
         except CallFailed as error:
-            # The request may still come to its turn. But a circle has marked it, and a dead letter has changed the stamp.
+            # The request may still be handled later, but will be refused: a deadlock has marked it as cancelled, and a
+            # dead letter has changed the stamp.
             raise Refused("tied", f"nothing has changed: {error}") from None
         return cast("UndoReport", read_answer(answer, UndoReport)).agents
 
-    async def copy(self, order: Copy) -> list[AgentChange]:
+    async def copy(self, command: Copy) -> list[AgentChange]:
         host = self._host
-        if order.source.partition("/")[0] not in host.agent.__cleancut_kinds__:
-            raise Refused("bad-value", f"{host.id} cannot be a copy of {order.source}, which is of another kind")
-        if not self._past.head.fresh or order.source == host.id:
+        if command.source.partition("/")[0] not in host.agent.__cleancut_kinds__:
+            raise Refused("bad-value", f"{host.id} cannot be a copy of {command.source}, which is of another kind")
+        if not self._past.head.fresh or command.source == host.id:
             raise Refused("agent-exists", f"{host.id} is in use: give the copy a new name")
         with self._or_refused():
-            look = Look(waiting=bool(order.before), copy=order)
-            whole: Whole = read_answer(await self._ask(order.source, look, _COPY_SECONDS), Whole)
-            if whole.version != host.agent.state_version:
-                raise Refused("does-not-fit", f"{order.source} has another state_version: try again after the deploy")
+            look = Look(waiting=bool(command.before), copy=command)
+            source: Whole = read_answer(await self._ask(command.source, look, _COPY_SECONDS), Whole)
+            if source.version != host.agent.state_version:
+                raise Refused("does-not-fit", f"{command.source} has another state_version: try again after the deploy")
             state = OtherState(host.state)
-            state.forms = dict.fromkeys(state.slots()) | {(name, key): data for name, key, data in whole.values}
+            state.forms = dict.fromkeys(state.slots()) | {(name, key): data for name, key, data in source.values}
             writes = state.writes()
             copied = FileResult({}, {}, [])
             if host.files is not None:
-                copied = await host.files.manager.undo.copy(whole.ticket, whole.trees)
-        await self._ctx.sleep(0)  # it records the look, so this turn copies the same after a rollback
-        self._become(writes, dict.fromkeys(without_declared(self._keeper.timers())) | whole.timers, copied)
+                copied = await host.files.manager.undo.copy(source.ticket, source.trees)
+        await self._ctx.sleep(0)  # makes the query's answer durable, so a replay copies the same state
+        self._become(writes, dict.fromkeys(without_declared(self._keeper.timers())) | source.timers, copied)
         self._keeper.moved = self._ctx, None, "", ()
-        timers = [*timer_rows(dict.fromkeys(whole.timers), whole.timers)]
+        timers = [*timer_rows(dict.fromkeys(source.timers), source.timers)]
         if timers:
             log.warning(
                 "%s has copies of the timers of %s (%s), so both agents will do that work, even in steps with key=. "
                 "To leave timers out, copy with timers=False",
                 host.id,
-                order.source,
+                command.source,
                 ", ".join(sorted({row["type"] for row in timers})),
             )
         return [AgentChange(host.id, timers=timers[:UNDO_ROWS_MAX], more=len(timers[UNDO_ROWS_MAX:]))]
@@ -178,7 +191,9 @@ class _Order:
             raise Refused("does-not-fit", why) from error
 
     def _become(self, writes: list[Callable[[], object]], timers: Timers, files: FileResult) -> None:
-        ctx, own = self._ctx, self._host.id
+        """Write the target state, workspaces and timers into the open turn."""
+        ctx = self._ctx
+        own = self._host.id
         for write in writes:
             write()
         if self._host.files is not None:
@@ -188,8 +203,9 @@ class _Order:
         for key, timer in timers.items():
             ctx.set_timer(0, (CANCEL_TIMER_TYPE, 1, b"\xc0"), Timer(key))
             if timer is not None and ctx.timers:
-                # It keeps its task and its headers, and is a new message, which replaces the one with its key.
-                (due, left, old), new = timer, ctx.timers[-1][1]
+                # The restored timer keeps its task and headers, but is a new message that replaces any with its key.
+                due, left, old = timer
+                new = ctx.timers[-1][1]
                 again = replace(old.timer or Timer(key), of_tick=False)
                 new = replace(old, id=new.id, source=own, target=own, taken_in=new.taken_in, attempts=0, timer=again)
                 ctx.timers[-1] = max(0, min(left, due - ctx.wall())), new, encode(new)

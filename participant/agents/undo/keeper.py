@@ -1,4 +1,8 @@
-"""Makes a record of each turn of an agent with ``undo=``, just before it commits. Pure."""
+"""Writes an undo record for each turn of an agent with ``undo=``, just before the turn commits. No I/O.
+
+A record holds the changes that revert the turn, the messages that it sent, and its external effects. Records are
+stored in the agent's undo stack (`Past`), which is part of its state and so commits atomically with the turn.
+"""
 
 from __future__ import annotations
 
@@ -41,14 +45,14 @@ _DETAIL_CHARS: Final = 120
 
 
 def with_key(message: Envelope) -> Envelope:
-    """A timer's message. The log of turns can end a timer only by its key, so each one gets one."""
+    """Give a timer's message a key if it has none, because the turn log can cancel a timer only by key."""
     if timing.key_of(message):
         return message
     return replace(message, timer=replace(message.timer or Timer(), key=f"timer {message.id.hex()}"))
 
 
 def _is_own(message: Envelope) -> bool:
-    """Whether a timer ends with this message. A schedule goes on by its ticks."""
+    """Whether handling this message consumes a keyed timer. For a schedule, that is its tick, not its message."""
     return (
         message.timer is not None and bool(message.timer.key) and (timing.is_tick(message) or not message.timer.of_tick)
     )
@@ -62,11 +66,11 @@ class _Offers:
         self.free = offered
         self.assigned: dict[Position, Effect | None] = {}
 
-    def assign(self, made: Made) -> Effect | None:
-        if self.free and is_effect(made) and made.position not in self.assigned:
-            old = self.assigned[made.position] = best_match(self.free, effect_of(made, ""))
+    def assign(self, call: Made) -> Effect | None:
+        if self.free and is_effect(call) and call.position not in self.assigned:
+            old = self.assigned[call.position] = best_match(self.free, effect_of(call, ""))
             self.free = [effect for effect in self.free if effect is not old]
-        return self.assigned.get(made.position)
+        return self.assigned.get(call.position)
 
 
 def _continues(message: Envelope) -> bool:
@@ -75,13 +79,15 @@ def _continues(message: Envelope) -> bool:
 
 
 class Keeper:
-    """Of one host."""
+    """Maintains the undo stack of one agent."""
 
     def __init__(self, host: AgentHost) -> None:
-        self._host, cls = host, type(host.agent)
+        self._host = host
+        cls = type(host.agent)
         self._tells = cls.__cleancut_history__ is True and redactor_of(cls) is None
         self.moved: tuple[Context, Past | None, str, Sequence[Handled]] | None = None
-        """An order has changed the state: its turn, its draft (None for a copy), and what the history is to say of which messages."""
+        """Set by an undo, redo or copy: its context, its draft stack (None for a copy), and for the history an outcome
+        and the messages that it applies to."""
         self._closing: dict[Position, Step] = {}
         self._closing_calls: list[Made] = []
         self._offers: _Offers | None = None
@@ -95,7 +101,8 @@ class Keeper:
         if host.files is None or not host.state.cells:
             return self._files
         past = Past(host.state, 0)
-        if self._files_version != (version := (past.head, host.files.loads)):
+        version = (past.head, host.files.loads)
+        if self._files_version != version:
             self._files_version = version
             self._files = past.files()
         trees, messages = self._files
@@ -106,34 +113,36 @@ class Keeper:
         return self._host.caller.time_of_day()
 
     def past(self) -> Past:
-        """A draft. A dead letter commits nothing, so it gets its record here, before anything else can change."""
+        """Open a draft of the undo stack. Dead letters commit nothing, so their records are added here first."""
         host = self._host
         past = Past(host.state, host.agent.__cleancut_undo__)
-        for letter in [each for each in host.letters.all() if each.at > past.head.letter]:
+        for letter in [letter for letter in host.letters.all() if letter.at > past.head.letter]:
             past.head.letter = max(past.head.letter, letter.at)
             if letter.message.target == host.id and not past.is_new:
                 self.add_unfinished(past, letter.message, letter.steps)
         return past
 
     def timers(self, keys: Iterable[str] | None = None) -> Timers:
-        """The timers with these keys, or all, whose messages no turn has committed for."""
-        host, known = self._host, self._host.timer_keys or timing.Keys()
+        """The timers with these keys (default: all) that are pending, or have fired and are still unhandled."""
+        host = self._host
+        known = self._host.timer_keys or timing.Keys()
         assert host.caller is not None, "turns have a scheduler"
-        found: Timers = dict.fromkeys(keys or ())
-        wall, now = self._wall(), host.caller.instant()
-        pending = host.timers if keys is None else [each for key in found for each in known.pending.get(key, ())]
+        by_key: Timers = dict.fromkeys(keys or ())
+        wall = self._wall()
+        now = host.caller.instant()
+        pending = host.timers if keys is None else [timer for key in by_key for timer in known.pending.get(key, ())]
         timers = [(wall + due - now, with_key(message)) for due, _, message, _ in pending]
-        if keys is None or not known.fired.keys().isdisjoint(found):
-            timers += [(wall, each) for each, _ in host.unhandled() if not each.commits]
+        if keys is None or not known.fired.keys().isdisjoint(by_key):
+            timers += [(wall, fired) for fired, _ in host.unhandled() if not fired.commits]
         for due, message in timers:
-            if _is_own(message) and (keys is None or timing.key_of(message) in found):
-                found[timing.key_of(message)] = due, due - wall, message
-        return found
+            if _is_own(message) and (keys is None or timing.key_of(message) in by_key):
+                by_key[timing.key_of(message)] = due, due - wall, message
+        return by_key
 
     def closing(self, context: Context) -> None:
         """A turn is about to end as cancelled or rejected."""
         self._closing = {} if context.run is None else context.run.mishaps(over=False)
-        # The journal that `ends` gets has lost its trails.
+        # The journal that `ends` receives no longer has the replay history.
         self._closing_calls = calls_in(self._host.journals.get(context.turn_id, {}).values())
         if context.run is not None:
             self._closing_calls += context.run.calls_made()
@@ -152,9 +161,9 @@ class Keeper:
             journal = self._host.journals.get(message.turn_id, {})
             for earlier in self._calls(message, journal.values()) if offered else ():
                 self._offers.assign(earlier)
-        made = Made(call.position, call.intent, call.traits)
-        old = self._offers.assign(made)
-        same = old is not None and is_same(old, effect_of(made, ""))
+        current = Made(call.position, call.intent, call.traits)
+        old = self._offers.assign(current)
+        same = old is not None and is_same(old, effect_of(current, ""))
         return None if old is None or same is False else (old, same is True)
 
     def _calls(self, message: Envelope, journal: Iterable[FinishedStep], more: Iterable[Made] = ()) -> list[Made]:
@@ -163,7 +172,7 @@ class Keeper:
         turn = self._host.turn
         if turn is not None and turn.envelope.id == message.id and turn.context.run is not None:
             calls += turn.context.run.calls_made()
-        return [*{made.position: made for made in calls}.values()]
+        return [*{call.position: call for call in calls}.values()]
 
     def _effects(
         self, message: Envelope, steps: Collection[FinishedStep], unended: dict[Position, Step], calls: Iterable[Made]
@@ -186,7 +195,7 @@ class Keeper:
         )
 
     def _unended(self, message: Envelope, journal: Collection[FinishedStep]) -> dict[Position, Step]:
-        """Steps that have raised, were given up or still run are not in the journal, and may have happened."""
+        """The steps that raised, were abandoned or still run. They are not in the journal, but may have happened."""
         turn = self._host.turn
         if turn is not None and turn.envelope.id == message.id and turn.context.run is not None:
             return turn.context.run.mishaps(over=False)
@@ -200,10 +209,12 @@ class Keeper:
         unended: dict[Position, Step] | None = None,
         calls: Iterable[Made] = (),
     ) -> Record:
-        """Without a context the turn has not committed, so only its steps and calls have happened."""
-        origin, key = message.origin, timing.key_of(message)
+        """Build a turn's record. Without a context the turn did not commit, so only its steps and calls happened."""
+        origin = message.origin
+        key = timing.key_of(message)
         handled = Handled(0, message.id, message.source, message.type, origin, self._wall(), False, key, [], [])  # noqa: FBT003 - `Past.add` decides
-        record, unended = Record(handled), unended or self._unended(message, steps)
+        record = Record(handled)
+        unended = unended or self._unended(message, steps)
         record.effects = self._effects(message, steps, unended, calls)
         for step in steps:
             unended.pop(step.position, None)
@@ -214,15 +225,15 @@ class Keeper:
                     handled.sent.append(Sent(note.target, step.key, step.name, note.since if failed else 0))
             elif (kind := step.kind.removeprefix(ROUND)) in {"step", "question"}:
                 record.world.append(InTheWorld(kind, step.name, step.shown[: _DETAIL_CHARS * self._tells], origin))
-        for each in (each for each in unended.values() if each.kind == "step"):
-            detail = each.arguments[: _DETAIL_CHARS * self._tells]
-            record.world.append(InTheWorld("step", each.name, detail, origin, ended=each.state == "done"))
+        for unfinished in (unfinished for unfinished in unended.values() if unfinished.kind == "step"):
+            detail = unfinished.arguments[: _DETAIL_CHARS * self._tells]
+            record.world.append(InTheWorld("step", unfinished.name, detail, origin, ended=unfinished.state == "done"))
         if context is not None:
-            handled.sent += (Sent(each.target, each.id, each.type) for each, _ in context.sends if each.version)
+            handled.sent += (Sent(sent.target, sent.id, sent.type) for sent, _ in context.sends if sent.version)
             record.world += (InTheWorld("output", sink, "", origin) for _, sink, _ in context.outputs)
             record.changes = way_back(self._host.state)
             if context.timers:
-                record.timers = self.timers([timing.key_of(each) for _, each, _ in context.timers])
+                record.timers = self.timers([timing.key_of(timer) for _, timer, _ in context.timers])
                 handled.keys = [*record.timers]
         if _is_own(message) and not message.commits:
             record.timers[key] = handled.at, 0, message
@@ -246,12 +257,14 @@ class Keeper:
             past.add(record, goes_on=_continues(message), trees=trees)
 
     def commits(self, turn: Turn) -> None:
-        """A turn is about to commit. Raises `Unsavable`."""
-        host, message, context = self._host, turn.envelope, turn.context
+        """Add the record of a turn that is about to commit. Raises `Unsavable`."""
+        host = self._host
+        message = turn.envelope
+        context = turn.context
         if timing.is_tick(message) or message.type == MIGRATION_TYPE or host.only_reads(message):
             return
         if context.timers:
-            context.timers = [(delay, keyed := with_key(each), encode(keyed)) for delay, each, _ in context.timers]
+            context.timers = [(delay, keyed := with_key(timer), encode(keyed)) for delay, timer, _ in context.timers]
         moved = self.moved if self.moved is not None and self.moved[0] is context else None
         past = moved[1] if moved is not None and moved[1] is not None else self.past()
         if message.type == START_TYPE:
@@ -263,7 +276,8 @@ class Keeper:
         elif message.type.startswith(UNDO_PREFIX) and (moved is None or moved[1] is not None):
             past.stamp(message.id)
         else:
-            record, files = self._record(message, host.journals.get(context.turn_id, {}).values(), context), host.files
+            record = self._record(message, host.journals.get(context.turn_id, {}).values(), context)
+            files = host.files
             trees = None
             if files is not None:
                 after = {name: cell.current for name, cell in files.cells.items()}
@@ -279,35 +293,42 @@ class Keeper:
         past.save()
 
     def committed(self, turn: Turn) -> None:
-        """A turn has committed."""
+        """After an undo, redo or copy has committed, update the history and call `on_undone`."""
         self._offers = None
-        host, moved, self.moved = self._host, self.moved, None
+        host = self._host
+        moved = self.moved
+        self.moved = None
         if moved is None or moved[0] is not turn.context:
             return
         if host.history is not None:
-            for each in moved[3]:
-                about = Envelope(each.id, AgentId(each.source), host.id, each.type, 1, b"\xc0", token=each.origin)
+            for handled in moved[3]:
+                about = Envelope(
+                    handled.id, AgentId(handled.source), host.id, handled.type, 1, b"\xc0", token=handled.origin
+                )
                 host.history.decided(host, about, moved[2], "", f"by task {turn.envelope.origin}")
         try:
             host.agent.on_undone()
         except Exception:
-            log.exception("agent %s: on_undone has raised; its state has changed all the same", host.id)
+            log.exception("agent %s: on_undone has raised; the state change still took effect", host.id)
 
     def ends(self, message: Envelope, result: TurnResult) -> TurnResult:
-        """Commit the record of a cancelled or rejected message. Returns what the log of turns is to get."""
-        host, state, unended, self._closing = self._host, self._host.state, self._closing, {}
+        """Commit the record of a cancelled or rejected message. Returns the result for the turn log."""
+        host = self._host
+        state = self._host.state
+        unended = self._closing
+        self._closing = {}
         past = self.past()
         self.add_unfinished(past, message, result.steps, unended, self._closing_calls)
         self._closing_calls = []
         self._offers = None
-        made_on = committed_state(host.agent) if state.logged and not host.state_is_logged else b""
+        base_state = committed_state(host.agent) if state.logged and not host.state_is_logged else b""
         state.begin()
         past.save()
         state.commit()
         host.state_is_logged |= state.logged
-        return replace(result, changes=state.changes, state=made_on)
+        return replace(result, changes=state.changes, state=base_state)
 
     def is_bound(self) -> bool:
-        """Whether the message at the head is an order that others may have followed. Then it must succeed here, too."""
+        """Whether the message at the head is a command that other agents may have applied, so it must succeed here."""
         journal = self._host.journals.get(self._host.mailbox[0][0].turn_id, ())
         return any(position[:2] == (CALL, MOVE_TYPE) for position in journal)

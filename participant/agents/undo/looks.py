@@ -1,4 +1,8 @@
-"""Answers a `Look`, from the last commit and beside any turn."""
+"""Answers the read-only queries (`Look`) of undo and copy from committed state, even while a turn runs.
+
+A query asks for one of three things: a summary of the undo stack for planning, a preview of an undo or redo, or the
+agent's complete state for a copy.
+"""
 
 from __future__ import annotations
 
@@ -31,60 +35,67 @@ if TYPE_CHECKING:
 _VALUE_BYTES_MAX: Final = 4096
 
 
-async def answer(agent: str, keeps: int, host: AgentHost | None, look: Look) -> object:
-    """`host` is None if the agent has not begun, or keeps nothing."""
+async def answer(agent: str, keeps: int, host: AgentHost | None, query: Look) -> object:
+    """Answer a query. `keeps` is the kind's ``undo=``. `host` is None if that is 0, or the agent does not exist."""
     try:
         if host is not None:
-            return encode(await _found(host, look))
-        if look.copy is None and look.place is None:
+            return encode(await _found(host, query))
+        if query.copy is None and query.place is None:
             return encode(View(keeps))
         demand_undo(agent, keeps)
     except Refused as error:
         return refusal(error)
-    return refusal(Refused("no-agent", f"{agent} has not begun: no message has reached it, or it was forgotten"))
+    return refusal(Refused("no-agent", f"{agent} does not exist: no message has reached it, or it was forgotten"))
 
 
-async def _found(host: AgentHost, look: Look) -> object:
+async def _found(host: AgentHost, query: Look) -> object:
     assert host.undo is not None, "its kind has undo="
-    past, work = host.undo.past(), [each for each in work_of(host) if not host.only_reads(each)]
-    for message in work if look.waiting else ():
+    past = host.undo.past()
+    work = [message for message in work_of(host) if not host.only_reads(message)]
+    for message in work if query.waiting else ():
         if message is work[0] or message.source == OUTSIDE:
             host.undo.add_unfinished(past, message, host.journals.get(message.turn_id, {}).values())
-    if look.copy is not None:
-        return await _whole(host, past, look.copy)
-    if look.place is None:
+    if query.copy is not None:
+        return await _whole(host, past, query.copy)
+    if query.place is None:
         view = past.view()
         view.busy = work[0].type if work else ""
         return view
-    head, first = past.head, look.place.first
+    head = past.head
+    first = query.place.first
     if not (head.redos if first is None else head.first <= first < head.end):
-        raise Refused("agent-busy", f"{host.id} has changed while it was looked at: try again")
+        raise Refused("agent-busy", f"{host.id} changed during the preview: try again")
     goal = past.goal(first)
-    change, rows = summary(host, goal), _state_rows(host, goal.state)
-    change.busy, change.state = bool(work), [*map(_shown, islice(rows, UNDO_ROWS_MAX))]
+    change = summary(host, goal)
+    rows = _state_rows(host, goal.state)
+    change.busy = bool(work)
+    change.state = [*map(_shown, islice(rows, UNDO_ROWS_MAX))]
     timers = [*timer_rows(host.undo.timers(goal.timers), goal.timers)]
     change.timers = timers[:UNDO_ROWS_MAX]
     change.more += sum(1 for _ in rows) + len(timers[UNDO_ROWS_MAX:])
     if host.files is not None and goal.files:
         await host.files.manager.fetch()
-        change.files, conflicts = await host.files.manager.undo.preview(goal.files, overwrite=bool(look.overwrite))
+        change.files, conflicts = await host.files.manager.undo.preview(goal.files, overwrite=bool(query.overwrite))
         add_conflicts(change, conflicts)
     return change
 
 
 def add_conflicts(change: AgentChange, conflicts: list[FileConflict]) -> AgentChange:
-    """List as many of them as a report has room for."""
+    """Add file conflicts to a report, up to its row limit."""
     change.conflicts = conflicts[:UNDO_ROWS_MAX]
     change.more += len(conflicts[UNDO_ROWS_MAX:])
     return change
 
 
 def summary(host: AgentHost, goal: Goal) -> AgentChange:
-    """Without the differences. An order's reply goes into the history of other agents, where no state belongs."""
+    """Summarize a change without its state diff. The reply enters other agents' histories, where no state belongs."""
     messages = messages_in(goal.records)
     rows = (replace(row, name=plain_name(row.name)) for record in goal.records for row in record.world)
     world = [row for row in rows if not _is_scaffolding(row)]
-    shown = [TakenBack(x.id.hex(), x.source, x.type, x.origin, x.at // 10**6) for x in messages[:UNDO_ROWS_MAX]]
+    shown = [
+        TakenBack(message.id.hex(), message.source, message.type, message.origin, message.at // 10**6)
+        for message in messages[:UNDO_ROWS_MAX]
+    ]
     return AgentChange(
         host.id, shown, world[:UNDO_ROWS_MAX], more=len(messages[UNDO_ROWS_MAX:]) + len(world[UNDO_ROWS_MAX:])
     )
@@ -102,31 +113,44 @@ def _state_rows(host: AgentHost, other: OtherState) -> Iterator[Change]:
             return ABSENT
         return data if host.state.cells[slot[0]].serializer == "cloudpickle" else decode_value(data, slot[0])
 
-    now, hidden = OtherState(host.state), getattr(host.agent, "__cleancut_not_previewed__", ())
-    for slot in sorted(each for each in other.forms if each[0] not in hidden):
+    now = OtherState(host.state)
+    hidden = getattr(host.agent, "__cleancut_not_previewed__", ())
+    for slot in sorted(slot for slot in other.forms if slot[0] not in hidden):
         path = (slot[0], decode_value(slot[1], slot[0])) if slot[1] else slot[:1]
-        yield from (Change(host.id, "state", *each) for each in differences(path, plain(now, slot), plain(other, slot)))
+        yield from (
+            Change(host.id, "state", *difference)
+            for difference in differences(path, plain(now, slot), plain(other, slot))
+        )
 
 
 def _shown(change: Change) -> dict[str, Any]:
-    row = {name: each for name, each in shown_change(change).items() if name not in {"agent", "kind"}}
+    row = {name: value for name, value in shown_change(change).items() if name not in {"agent", "kind"}}
     for side in row.keys() & {"before", "after"}:
         if (size := len(encode(row[side]))) > _VALUE_BYTES_MAX:
             row[side] = {"left_out_bytes": size}
     return row
 
 
-def timer_rows(now: Timers, then: Timers) -> Iterator[dict[str, str]]:
+def timer_rows(current: Timers, target: Timers) -> Iterator[dict[str, str]]:
     """How the timers differ, as rows of a report."""
-    for key, after in then.items():
-        if timer := after or now[key]:
-            how = "changed" if after and now[key] else "added" if after else "removed"
+    for key, after in target.items():
+        if timer := after or current[key]:
+            if not after:
+                how = "removed"
+            elif current[key]:
+                how = "changed"
+            else:
+                how = "added"
             yield {"change": how, "key": key, "type": timer[2].type}
 
 
 def without_declared(timers: Timers) -> Timers:
-    """Each agent has the schedules of its class by itself."""
-    return {key: x for key, x in timers.items() if x and x[2].timer and not x[2].timer.set_by.startswith(BY_CLASS)}
+    """Omit the schedules that the class declares, because each agent sets those itself."""
+    return {
+        key: entry
+        for key, entry in timers.items()
+        if entry and entry[2].timer and not entry[2].timer.set_by.startswith(BY_CLASS)
+    }
 
 
 async def _whole(host: AgentHost, past: Past, copy: Copy) -> Whole:
@@ -140,16 +164,18 @@ async def _whole(host: AgentHost, past: Past, copy: Copy) -> Whole:
         goal = past.goal(start_of(host.id, past.view(), Undo(copy.before)).first)
     values = [(*slot, data) for slot in goal.state.slots() if (data := goal.state.data(slot)) is not None]
     timers = without_declared(host.undo.timers() | goal.timers) if copy.timers else {}
-    whole = Whole(host.agent.state_version, values, timers, {}, b"")
-    if (size := len(encode(whole))) > COPY_BYTES_MAX:
-        raise Refused("too-large", f"the fields of {host.id} have {size} bytes; at most {COPY_BYTES_MAX} are copied")
+    exported = Whole(host.agent.state_version, values, timers, {}, b"")
+    if (size := len(encode(exported))) > COPY_BYTES_MAX:
+        raise Refused("too-large", f"the fields of {host.id} have {size} bytes; at most {COPY_BYTES_MAX} can be copied")
     if host.files is not None:
-        whole.trees = {name: cell.committed for name, cell in host.files.cells.items() if cell.committed} | goal.trees
+        exported.trees = {
+            name: cell.committed for name, cell in host.files.cells.items() if cell.committed
+        } | goal.trees
         if not (copy.before or host.mailbox):
             await host.files.manager.fetch()
             present = await host.files.manager.undo.present()
-            unchanged = all(host.files.cells[name].committed == tree for name, tree in whole.trees.items())
+            unchanged = all(host.files.cells[name].committed == tree for name, tree in exported.trees.items())
             if unchanged and not host.mailbox:  # so only outside edits make the difference
-                whole.trees |= {name: tree for name, tree in present.items() if tree}
-        whole.ticket = await host.files.manager.undo.lend(whole.trees.values())
-    return whole
+                exported.trees |= {name: tree for name, tree in present.items() if tree}
+        exported.ticket = await host.files.manager.undo.lend(exported.trees.values())
+    return exported

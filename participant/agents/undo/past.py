@@ -1,7 +1,14 @@
-"""The stack of an agent's records. Pure.
+"""An agent's undo stack: one record per turn, plus the data needed to redo. No I/O.
 
-Its rows lie in an ordinary keyed field, and change in the commit of the turn that they describe. So epochs, logs, sleep and
-rollbacks treat them as any state.
+Its rows are stored in an ordinary keyed field, and change in the commit of the turn that they describe. So epochs,
+logs, sleep and rollbacks treat them like any other state. A *task* is all the turns that one input causes.
+
+Rows:
+    * `HEAD`: the range of records that can be undone, counters, and a *stamp* that changes with each turn.
+    * `TURN` and `FILES`, by record number: how to revert a turn's state and its workspaces.
+    * `TASK`, by origin: the number of the task's first record.
+    * `REDO`: how to revert an undo. `HOOK`: what ``on_restored`` changed while a redo was possible.
+    * `UNDONE`: the results of undone steps, which later turns may reuse.
 """
 
 from __future__ import annotations
@@ -48,11 +55,11 @@ T = TypeVar("T")
 
 
 class Goal(msgspec.Struct):
-    """How an agent is after an undo or a redo, as far as that differs from now."""
+    """The target of an undo or redo, as a difference from the agent's current state."""
 
     end: int
     records: list[Record]
-    """That lie between."""
+    """The records between the current state and the target."""
     state: OtherState
     timers: Timers
     trees: dict[str, str]
@@ -67,15 +74,15 @@ class Goal(msgspec.Struct):
 
 
 def messages_in(records: Iterable[Record]) -> list[Handled]:
-    """One for each message, however often it has committed."""
-    found: list[Handled] = []
-    for each in filter(None, (record.handled for record in records)):
-        if found and found[-1].id == each.id and not each.begins:
-            found[-1].sent += each.sent
-            found[-1].keys += each.keys
+    """The messages that these records handled. The records of a message that committed several times are merged."""
+    messages: list[Handled] = []
+    for handled in filter(None, (record.handled for record in records)):
+        if messages and messages[-1].id == handled.id and not handled.begins:
+            messages[-1].sent += handled.sent
+            messages[-1].keys += handled.keys
         else:
-            found.append(each)
-    return found
+            messages.append(handled)
+    return messages
 
 
 def _joined(earlier: list[tuple[str, str]], later: list[tuple[str, str]]) -> list[tuple[str, str]]:
@@ -89,10 +96,12 @@ def _trees_before(rows: list[Trees]) -> dict[str, str]:
 
 
 class Past:
-    """A draft on the committed rows. Only `save` gives it to the open turn."""
+    """A draft of the undo stack on top of the committed rows. `keeps` is the number of inputs to retain."""
 
     def __init__(self, state: AgentState, keeps: int) -> None:
-        self._state, self._cell, self._keeps = state, state.cells[UNDO_FIELD], keeps
+        self._state = state
+        self._cell = state.cells[UNDO_FIELD]
+        self._keeps = keeps
         self._draft: dict[str, Any] = {}
         self.undone = UndoneTasks(self._get(UNDONE, list[UndoneTask]) if self._has(UNDONE) else [])
         self.is_new = not self._has(HEAD)
@@ -105,14 +114,15 @@ class Past:
         return msgspec.msgpack.decode(self._draft.get(key) or self._cell.data[key], type=wanted)
 
     def _pop(self, key: str, wanted: type[T]) -> T:
-        found, self._draft[key] = self._get(key, wanted), DELETED
-        return found
+        row = self._get(key, wanted)
+        self._draft[key] = DELETED
+        return row
 
     def _records(self, first: int, end: int) -> list[Record]:
         return [self._get(f"{TURN}{number}", Record) for number in range(first, end)]
 
     def save(self) -> None:
-        """Have the open turn commit this."""
+        """Write the draft into the open turn."""
         # Tasks that no replacement ever reaches would pile up otherwise.
         undone = encode(self.undone.tasks[-UNDO_TURNS_MAX:]) if self.undone.tasks else None
         if undone != self._cell.data.get(UNDONE):
@@ -124,17 +134,19 @@ class Past:
     # --- as turns end -------------------------------------------------------------------------------------------------
 
     def stamp(self, *ids: bytes) -> None:
-        """Outdate the plans that others have made for this agent."""
+        """Change the stamp, which invalidates the undo plans that others have made for this agent."""
         self.head.stamp = blake3(b"".join((self.head.stamp, *ids))).digest(12)
 
     def add(self, record: Record, *, goes_on: bool, trees: Trees | None = None) -> None:
         """Add a message's turn. `goes_on`: it has committed before."""
-        head, handled = self.head, record.handled
+        head = self.head
+        handled = record.handled
         assert handled is not None, "hooks have `add_hook`"
         self._end_redos()
         # A plan names records by their numbers. After a rollback, those of `on_restored` may have shifted them.
-        self.stamp(encode(head.end), handled.id, *(each.id for each in handled.sent))
-        head.fresh, handled.number = False, head.end
+        self.stamp(encode(head.end), handled.id, *(sent.id for sent in handled.sent))
+        head.fresh = False
+        handled.number = head.end
         handled.begins = self._enter(handled.source, handled.origin, follows=goes_on or bool(handled.timer))
         self.undone.take(handled.origin, record.effects)
         if handled.begins:
@@ -194,11 +206,12 @@ class Past:
         self.head.end += 1
 
     def _end_redos(self) -> None:
+        """Make the pending undos final: drop their records, and keep their steps' results for reuse."""
         head = self.head
-        ways = [self._pop(f"{REDO}{number}", Way) for number in range(head.redos)]
-        end = max((way.end for way in ways), default=0)
-        if ways:
-            timer_tasks = {task for way in ways for task in way.timer_tasks}
+        redos = [self._pop(f"{REDO}{number}", Way) for number in range(head.redos)]
+        end = max((redo.end for redo in redos), default=0)
+        if redos:
+            timer_tasks = {task for redo in redos for task in redo.timer_tasks}
             self.undone.add(self._records(head.end, end), timer_tasks, head.end)
         for number in range(head.end, end):
             self._drop(number)
@@ -216,25 +229,27 @@ class Past:
     def _make_room(self) -> None:
         head = self.head
         while head.inputs > self._keeps or head.end - head.first > (UNDO_TURNS_MAX if head.inputs else 0):
-            # An input goes with all records up to the next one.
+            # Evict the oldest input, with all records up to the next input.
             while True:
                 if (handled := self._drop(head.first)) is not None:
-                    head.inputs, head.dropped = head.inputs - handled.begins, handled.at
+                    head.inputs = head.inputs - handled.begins
+                    head.dropped = handled.at
                 head.first += 1
                 if head.first == head.end or any(
-                    x.begins for x in messages_in(self._records(head.first, head.first + 1))
+                    message.begins for message in messages_in(self._records(head.first, head.first + 1))
                 ):
                     break
 
-    # --- going back and forth -----------------------------------------------------------------------------------------
+    # --- undo and redo ------------------------------------------------------------------------------------------------
 
     def view(self) -> View:
-        """For those who plan."""
+        """The summary from which an undo across agents is planned."""
         head = self.head
         view = View(self._keeps, head.stamp, messages_in(self._records(head.first, head.end)), head.dropped)
         if head.redos:
-            way = self._get(f"{REDO}{head.redos - 1}", Way)
-            view.order, view.together = way.order, way.agents
+            redo = self._get(f"{REDO}{head.redos - 1}", Way)
+            view.order = redo.order
+            view.together = redo.agents
         return view
 
     def _without_hooks(self) -> OtherState:
@@ -244,13 +259,14 @@ class Past:
         return state
 
     def goal(self, first: int | None) -> Goal:
-        """The agent before this record; None: before its last undo."""
-        head, state = self.head, self._without_hooks()
+        """The target for undoing back to before record `first`, or for a redo if `first` is None."""
+        head = self.head
+        state = self._without_hooks()
         if first is None:
-            way = self._get(f"{REDO}{head.redos - 1}", Way)
-            state.apply(way.changes)
-            undo = Trees("", 0, way.trees, way.undone_trees or _trees_before(self._file_rows(head.end, way.end)))
-            return Goal(way.end, self._records(head.end, way.end), state, way.timers, way.trees, [undo])
+            redo = self._get(f"{REDO}{head.redos - 1}", Way)
+            state.apply(redo.changes)
+            undo = Trees("", 0, redo.trees, redo.undone_trees or _trees_before(self._file_rows(head.end, redo.end)))
+            return Goal(redo.end, self._records(head.end, redo.end), state, redo.timers, redo.trees, [undo])
         rows = self._file_rows(first, head.end)
         goal = Goal(first, self._records(first, head.end), state, {}, _trees_before(rows), rows)
         for record in reversed(goal.records):
@@ -259,18 +275,24 @@ class Past:
         return goal
 
     def go(self, goal: Goal, move: Move, timers: Timers, files: Trees) -> None:
-        """The agent goes there, from these timers, and has changed its files so."""
-        head, inputs = self.head, sum(each.handled.begins for each in goal.records if each.handled)
+        """Move the stack to `goal`. An undo saves the current `timers` and its `files` changes for a later redo."""
+        head = self.head
+        inputs = sum(record.handled.begins for record in goal.records if record.handled)
         if goal.end < head.end:
-            changes, agents = goal.state.way_to(self._without_hooks()), [each.agent for each in move.places]
-            way = Way(move.order, agents, head.end, changes, timers, files.before, files.after, move.timer_tasks)
-            self._draft[f"{REDO}{head.redos}"] = encode(way)
-            head.redos, head.inputs = head.redos + 1, head.inputs - inputs
+            changes = goal.state.way_to(self._without_hooks())
+            agents = [place.agent for place in move.places]
+            redo = Way(move.order, agents, head.end, changes, timers, files.before, files.after, move.timer_tasks)
+            self._draft[f"{REDO}{head.redos}"] = encode(redo)
+            head.redos = head.redos + 1
+            head.inputs = head.inputs - inputs
         else:
-            head.redos, head.inputs = head.redos - 1, head.inputs + inputs
+            head.redos = head.redos - 1
+            head.inputs = head.inputs + inputs
             self._draft[f"{REDO}{head.redos}"] = DELETED
         self._draft.update((f"{HOOK}{number}", DELETED) for number in range(head.hooks))
-        head.end, head.hooks, head.newest = goal.end, 0, -1
+        head.end = goal.end
+        head.hooks = 0
+        head.newest = -1
 
     def files(self) -> tuple[set[str], set[bytes]]:
         """The trees that the committed rows name, and the messages whose change sets only the journal has."""
@@ -285,8 +307,8 @@ class Past:
                 if row.uncommitted is not None:
                     messages.add(row.uncommitted[0])
             elif key.startswith(REDO):
-                way = self._get(key, Way)
-                trees.update(way.trees.values(), (way.undone_trees or {}).values())
+                redo = self._get(key, Way)
+                trees.update(redo.trees.values(), (redo.undone_trees or {}).values())
             elif key.startswith(TURN):
                 effects += self._get(key, Record).effects
         for effect in effects:

@@ -1,7 +1,8 @@
-"""The way from one state of an agent to another, made of committed forms. Pure.
+"""Computes and applies the differences between two states of an agent, for undo and redo. No I/O.
 
-A change is what the log of turns would hold for the opposite direction. So it counts the items of a list, and not bytes,
-which may differ after a restore.
+It works on *forms*: values as a field's cell stores them after a commit, either as bytes or, if large, in pieces.
+A change is what the turn log would hold for the opposite direction. So it addresses a list by item rather than by byte
+offset, since the bytes may differ after a restore.
 """
 
 # ruff: noqa: ANN401 - any cell, and its committed forms
@@ -76,7 +77,7 @@ def _is_users(cell: Any) -> bool:
 
 
 def way_back(state: AgentState, to: OtherState | None = None) -> Changes:
-    """What undoes the open turn, or leads `to` a state that it has written. Raises `Unsavable`, as its commit would."""
+    """The changes that revert the open turn, or lead `to` a state that it wrote. Raises `Unsavable`, like a commit."""
     changes: Changes = {}
     for cell in filter(_is_users, state.touched):
         for key, committed, after in _written(cell):
@@ -95,14 +96,15 @@ def _written(cell: Any) -> Iterator[tuple[bytes, Form, Form]]:
         yield b"", _committed(cell.cell), None
     elif isinstance(cell, WholeCell):
         cell.change()
-        after, cell.fresh = cell.fresh, MISSING
+        after = cell.fresh
+        cell.fresh = MISSING
         yield b"", _committed(cell), after
     else:
         yield b"", _committed(cell), _form(cell, cell.current if isinstance(cell, PlainCell) else cell.prepared)
 
 
 class OtherState:
-    """A state of an agent, as far as it differs from the committed one."""
+    """Another state of an agent, held as an overlay on the committed one."""
 
     def __init__(self, state: AgentState) -> None:
         self._state = state
@@ -116,18 +118,24 @@ class OtherState:
         return None if (form := self._get(slot)) is None else _bytes(self._state.cells[slot[0]], form)
 
     def slots(self) -> list[Slot]:
-        """All that may have a value."""
-        found = dict.fromkeys(self.forms)
+        """All slots that may have a value."""
+        slots = dict.fromkeys(self.forms)
         for cell in filter(_is_users, self._state.cells.values()):
             keys = map(cell.key_schema.write, cell.data) if isinstance(cell, KeyedState) else [b""]
-            found.update(((cell.name, key), None) for key in keys)
-        return [*found]
+            slots.update(((cell.name, key), None) for key in keys)
+        return [*slots]
 
     def apply(self, changes: Changes) -> None:
-        """Go one more turn away."""
+        """Apply one turn's changes to the overlay."""
         for name, keys in changes.items():
             for key, (how, payload) in keys.items():
-                form: Any = payload if how == _WHOLE else None if how == _ABSENT else self._get((name, key))
+                form: Any
+                if how == _WHOLE:
+                    form = payload
+                elif how == _ABSENT:
+                    form = None
+                else:
+                    form = self._get((name, key))
                 if how == _EDITS:
                     blocks = form if type(form) is Blocks else split.as_blocks(split.joined(form))
                     form = edited(blocks, _decode_edits(payload), is_map=self._state.cells[name].form.is_map)
@@ -136,46 +144,49 @@ class OtherState:
                 self.forms[name, key] = form
 
     def way_to(self, other: OtherState) -> Changes:
-        """What leads from here to a state that this one has come through."""
+        """The changes that lead from this state to `other`, which must be one that it was derived from."""
         changes: Changes = {}
         for (name, key), form in self.forms.items():
             changes.setdefault(name, {})[key] = _change(self._state.cells[name], form, other._get((name, key)))
         return changes
 
     def writes(self) -> list[Callable[[], object]]:
-        """What makes this the state of the open turn. All values are decoded here, and raise if they do not fit."""
+        """Functions that write this state into the open turn. Values are decoded now, so errors precede any write."""
         return [_write(self._state.cells[slot[0]], slot[1], self.data(slot)) for slot in self.forms]
 
 
 def _write(cell: Any, key: bytes, data: bytes | None) -> Callable[[], object]:
-    own = cell.key_schema.decode(key) if key else None
+    decoded_key = cell.key_schema.decode(key) if key else None
     if data is None:
-        return partial(cell.pop, own, None) if key else partial(cell.state.touched.append, _Unset(cell))
+        return partial(cell.pop, decoded_key, None) if key else partial(cell.state.touched.append, _Unset(cell))
     if isinstance(cell, WholeCell):
         return partial(cell.give, data, own=True)
     if isinstance(cell, LongCell) and cell.whole:
         return partial(cell.set, cell.form.load(data))
     if isinstance(cell, LongCell) or getattr(cell, "form", None) is None:
         value = cell.spec.schema.decode(data)
-        return partial(cell.__setitem__, own, value) if key else partial(cell.set, value)
+        return partial(cell.__setitem__, decoded_key, value) if key else partial(cell.set, value)
     value = cell.form.load(data)
 
-    def as_it_was() -> None:  # an ordinary write would redact it a second time
+    def write_verbatim() -> None:  # an ordinary write would redact it a second time
         if key:
-            cell.encodings[own], cell.writes[own] = data, value
+            cell.encodings[decoded_key] = data
+            cell.writes[decoded_key] = value
         else:
-            cell.written, cell.live = data, value
+            cell.written = data
+            cell.live = value
         if not cell.touched:
             cell.touch()
 
-    return as_it_was
+    return write_verbatim
 
 
 class _Unset:
-    """Takes part in a commit in place of a value without a default, which is to be as if it had never been set."""
+    """A pseudo-cell that, at commit, resets a field without a default to "never set"."""
 
     def __init__(self, cell: Any) -> None:
-        self.cell, self.name = cell, cell.name
+        self.cell = cell
+        self.name = cell.name
 
     def prepare(self) -> None:
         pass

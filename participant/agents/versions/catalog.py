@@ -1,4 +1,7 @@
-"""Builds a program's message catalog (`protocol.control.catalogs`) from its declared types, and decodes catalogs. Pure."""
+"""Builds and decodes catalogs: the structure of the types that one version of an application can read. No I/O.
+
+Workers exchange catalogs (`protocol.control.catalogs`) to detect incompatible messages during a rolling deploy.
+"""
 
 from __future__ import annotations
 
@@ -71,7 +74,7 @@ def encode_catalog(classes: Iterable[type[Agent]]) -> str:
         largest = by_size.pop()
         shapes[largest] = (_ANY,)
         warn_once(
-            f"The message types of this program are too large to describe to other workers, so a rolling deploy cannot "
+            "The message types of this program are too large to describe to other workers, so a rolling deploy cannot "
             f"detect new fields of {largest[1]}. Start sending a new field only after all workers have it."
         )
 

@@ -1,4 +1,4 @@
-"""Decides what a worker does with a message of which another version of the application reads more. Pure.
+"""Decides what a worker does with a message of which another version of the application reads more. No I/O.
 
 Another version *reads more* if the message fits its shape, and this code has no handler for the message, cannot decode
 it, or would ignore a field whose value is not the default.
@@ -230,7 +230,7 @@ class MessageVersions:
         return None
 
     def can_compare(self, agent: str, name: str, version: int, body: bytes) -> bool:
-        """Whether this code reads enough of an input to compare it with an earlier one under the same idempotency key."""
+        """Whether this code reads enough of an input to compare it with an earlier one with its idempotency key."""
         if json_in(body) is not None:
             return False
         if self._registered:

@@ -1,4 +1,4 @@
-"""The structure of a message type as plain data, so that a worker can tell what *other* code would read of a message. Pure.
+"""The structure of a message type as plain data, so that a worker can tell what *other* code would read. No I/O.
 
 A shape is a graph of nodes that refer to each other by index, because types may be recursive. It describes structure
 only: validators and constraints are not part of it.
@@ -39,7 +39,7 @@ class Field(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Node(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One type inside a shape. A ``scalar`` has several encodings, as a date has. A ``tuple`` is a positional record."""
+    """One type inside a shape. A ``scalar``, such as a date, has several encodings. A ``tuple`` is positional."""
 
     kind: Literal[
         "any",
@@ -74,7 +74,7 @@ FieldsRead: TypeAlias = dict[tuple[int, str | int], tuple[Field, object]]
 
 
 def fields_read(shape: Shape, data: object) -> FieldsRead | None:
-    """The fields of decoded msgpack or JSON that code with this shape reads; None if the data does not fit the shape."""
+    """The fields of decoded msgpack or JSON that code with this shape reads; None if the data does not match it."""
     return _Reader(shape).read(0, data)
 
 
@@ -130,7 +130,7 @@ class _Reader:
         return {} if fits else None
 
     def _read_protobuf(self, node: Node, data: bytes, prefix: str) -> Iterator[tuple[str, Field]]:
-        """The known fields and enum values, by their paths of numbers. Protobuf serializes only fields that are set."""
+        """The known fields and enum values, by their numeric paths. Protobuf serializes only fields that are set."""
         by_number = {int(field.names[-1]): field for field in node.fields}
         for number, value in wire_fields(data):
             path = f"{prefix}{number}"

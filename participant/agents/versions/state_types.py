@@ -1,4 +1,4 @@
-"""Tells from the cluster's catalogs whether this code's state types are being rolled out, or were returned to. Pure."""
+"""Determines from the cluster's catalogs whether this code's state types are being rolled out or rolled back to."""
 
 from __future__ import annotations
 

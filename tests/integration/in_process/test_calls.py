@@ -230,7 +230,7 @@ async def test_a_call_that_differs_at_the_next_attempt_does_as_it_is_told(shop: 
 async def test_a_dead_letter_fails_the_call_and_retries_mend_both_sides(shop: Cluster) -> None:
     async with shop:
         BROKEN.add("b")
-        with pytest.raises(CallFailed, match=r"pricer/main has given the call up.*no such item"):
+        with pytest.raises(CallFailed, match=r"the call to pricer/main failed.*no such item"):
             await shop.call("buyer/main", Run("gather a b"), token="t")
         BROKEN.clear()
         for agent in ("pricer/main", "buyer/main"):

@@ -163,7 +163,7 @@ def test_a_wrong_state_version_is_refused(version):
 
 
 def test_a_wrong_serializer_or_failure_policy_is_refused():
-    with pytest.raises(TypeError, match="serializer 'pickle' is none of msgpack, json, cloudpickle"):
+    with pytest.raises(TypeError, match="serializer 'pickle' is not one of msgpack, json, cloudpickle"):
 
         class Odd(Agent, serializer="pickle"):
             pass

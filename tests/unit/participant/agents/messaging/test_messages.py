@@ -130,7 +130,7 @@ def test_what_cannot_be_decoded_says_why(name, version, body, reason):
 
 
 def test_a_message_too_long_is_refused_at_the_sender():
-    with pytest.raises(LimitExceeded, match="at most"):
+    with pytest.raises(LimitExceeded, match="exceeds the limit"):
         MessageRegistry([Order]).encode(Order("x" * (MESSAGE_BYTES_MAX + 1)))
 
 

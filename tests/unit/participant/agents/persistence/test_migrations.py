@@ -232,8 +232,8 @@ def test_a_step_that_raises_is_named_by_a_check_and_left_to_a_turn_by_a_restore(
 @pytest.mark.parametrize(
     ("given", "problem"),
     [
-        (None, "gave NoneType, not a dict of fields"),
-        ({1: 2}, "gave dict, not a dict of fields"),
+        (None, "returned NoneType, not a dict of fields"),
+        ({1: 2}, "returned dict, not a dict of fields"),
         ({"unknown": 1}, "the state has unknown, and the class has no such field"),
         ({"total_cents": "text"}, "field total_cents does not fit its declared type"),
         ({"orders": [1]}, "keyed field orders is list after its migrations"),
@@ -277,7 +277,7 @@ def test_a_migration_gets_its_own_copy_each_time():
     ("version", "functions", "problem"),
     [
         (2, {"a": (2, lambda state: state)}, "leads to version 3, and state_version is 2"),
-        (3, {"a": (1, lambda state: state), "b": (1, lambda state: state)}, "both lead on from version 1"),
+        (3, {"a": (1, lambda state: state), "b": (1, lambda state: state)}, "both migrate from version 1"),
         (2, {"a": (0, lambda state: state)}, "versions start at 1"),
         (2, {"a": ("1", lambda state: state)}, "versions start at 1"),
         (2, {"a": (1, lambda: None)}, "one argument, the state"),
@@ -402,7 +402,7 @@ def test_a_json_message_is_checked_against_its_type_and_newest_version():
     from protocol.errors import UndecodableMessage
 
     for bad in (b"{}", b'{"text": 7}', b"[]", b"nonsense", b""):
-        with pytest.raises(UndecodableMessage, match="cannot be made of this"):
+        with pytest.raises(UndecodableMessage, match="invalid JSON for message"):
             world.registry.encode_json("Note", 1, bad)
     with pytest.raises(UndecodableMessage, match="not registered here"):
         world.registry.encode_json("Other", 0, b"{}")

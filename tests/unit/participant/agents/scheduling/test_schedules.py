@@ -84,9 +84,9 @@ def test_a_moment_needs_a_zone():
 @pytest.mark.parametrize(
     ("schedule", "zone", "told"),
     [
-        ("*/90 * * * *", "UTC", "does not come every 90"),
-        ("0 */5 * * *", "UTC", "does not come every 5"),
-        ("0 0 */14 * *", "UTC", "does not come every 14"),
+        ("*/90 * * * *", "UTC", "does not fire every 90"),
+        ("0 */5 * * *", "UTC", "does not fire every 5"),
+        ("0 0 */14 * *", "UTC", "does not fire every 14"),
         ("0 9 1-7 * MON", "UTC", "the first Monday is MON#1"),
         ("* 9 * * *", "UTC", "each minute"),
         ("0 9 * * 1 *", "UTC", "the first of six fields is the second"),

@@ -61,7 +61,7 @@ def test_a_key_stands_for_a_step_in_place_of_its_ordinal():
     assert called(charge, calls=calls).ordinal == 1, "those with a key do not count"
     assert called(charge, key={"b": 1, "a": 2}).key == called(charge, key={"a": 2, "b": 1}).key
     for nothing in (None, "", b"", (), [], {}):
-        with pytest.raises(ValueError, match="does not say which one"):
+        with pytest.raises(ValueError, match="must not be empty"):
             called(charge, key=nothing)
     with pytest.raises(Unsavable, match="key of step charge"):
         called(charge, key=object())
@@ -96,7 +96,7 @@ def test_a_step_is_named_after_its_function_wherever_that_is():
     assert called(lambda: 1).name == "<lambda>"
     assert called(charge, name="pay").name == "pay"
     for name in ("", "x" * 200, "a\nb"):
-        with pytest.raises(ValueError, match="is no name"):
+        with pytest.raises(ValueError, match="is not a valid name"):
             called(charge, name=name)
 
 
@@ -202,10 +202,10 @@ def test_what_a_call_returns_is_what_was_recorded(monkeypatch):
         outcome_of(finished_of(entry(State.EXPIRED, kind=Kind.QUESTION)), schema, "a/b")
     with pytest.raises(Unsavable, match="does not fit the declared type"):
         outcome_of(finished_of(entry(State.DONE, b"\xa1x")), schema, "a/b")
-    with pytest.raises(Unsavable, match="are kept"):
+    with pytest.raises(Unsavable, match="can be recorded"):
         encode_given(PLAIN, "x" * 2_000_000, "answer")
     monkeypatch.setattr("participant.agents.steps.rules.STEP_RESULT_BYTES_MAX", 1_000)
-    with pytest.raises(Unsavable, match="at most 1000 are kept"):
+    with pytest.raises(Unsavable, match="at most 1000 can be recorded"):
         encode_result(PLAIN, "x" * 1_000, "a/b", "charge")
 
 

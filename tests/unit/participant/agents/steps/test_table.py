@@ -100,7 +100,7 @@ def parked(found, kind):
 
 def test_the_page_at_the_top_has_all_rows_in_their_order():
     named = [line[:21].strip() for line in table.__doc__.splitlines() if line.endswith(("`", "in doubt"))]
-    assert named == ["no past", *(row.__name__.strip("_").replace("_", " ") for row in table.ROWS)]
+    assert named == ["first run", *(row.__name__.strip("_").replace("_", " ") for row in table.ROWS)]
 
 
 def test_no_past():
@@ -112,7 +112,7 @@ def test_no_past():
 def test_claimed_before_is_resolved():
     call = step()
     claim = entry(call, State.CLAIMED)
-    assert verdict(call, claimed=Known(claim)) == Resolve(claim, "was begun, and its end is not recorded")
+    assert verdict(call, claimed=Known(claim)) == Resolve(claim, "was started, and its outcome is not recorded")
     assert verdict(call, claimed=Known(claim, "was lost")) == Resolve(claim, "was lost")
 
 
