@@ -51,7 +51,6 @@ from participant.agents.hosting.turn import Turn
 from participant.agents.messaging.message_types import nearest
 from participant.agents.messaging.messages import JSON_PREFIX, RESERVED_PREFIX, encode_envelope
 from participant.agents.persistence.carried import CarriedState, MissingKind
-from participant.agents.persistence.code_digest import starts_schedules
 from participant.agents.persistence.loading import load_fields, needs_other_code
 from participant.agents.persistence.migration_turn import (
     OldState,
@@ -67,7 +66,7 @@ from participant.agents.steps.objects import Fixtures
 from participant.effects.parked import Parked
 from participant.effects.reach import added
 from protocol.calls import UNDO_PREFIX
-from protocol.envelope import BY_START, MIGRATION_TYPE, Envelope
+from protocol.envelope import MIGRATION_TYPE, Envelope
 from protocol.envelope import START_TYPE as START_TYPE  # noqa: PLC0414 - others take it from here
 from protocol.epochs.journal import FinishedStep, OpenQuestion
 from protocol.errors import LocalProtocolError, RecoveryError, UndecodableMessage, describe
@@ -392,21 +391,10 @@ class AgentHost:
         self.mailbox.extend(flying)
         if self.stored is not None or self.lacks_code:
             return
-        self.tell_of_schedules()
         if self._wants_restored or class_schedules.is_behind(self) or (self.files is not None and not self.mailbox):
             # It needs the agent's state, so a migration or an `on_start` that has not succeeded yet comes before it.
             before = sum(envelope.type in {MIGRATION_TYPE, START_TYPE} for envelope, _ in islice(self.mailbox, 2))
             self.mailbox.insert(before, restored_message(self.id, cluster, what, number))
-
-    def tell_of_schedules(self) -> None:
-        """Warn if `on_start` would now set other schedules than this agent has."""
-        if self.lacks_code:
-            return
-        cls: type = type(self.agent)
-        if starts_schedules(cls) or any(timer.set_by.startswith(BY_START) for _, timer in timing.ticks(self)):
-            from participant.agents.scheduling.kept_schedules import warn_of_kept
-
-            warn_of_kept(self)
 
     def forget_refused(self) -> str:
         if not self.on_demand:

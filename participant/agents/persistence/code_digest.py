@@ -81,18 +81,6 @@ def start_digest(cls: type) -> str:
     return _digest([_as_constant(*member) for member in _of_start(cls).items()], cls.__module__)[:8]
 
 
-@lru_cache(1024)
-def start_functions(cls: type) -> list[FunctionType]:
-    """The functions among these, without their decorators."""
-    return [each for each in _of_start(cls).values() if type(each) is FunctionType]
-
-
-@lru_cache(1024)
-def starts_schedules(cls: type) -> bool:
-    """Whether one of them may call `Context.every`."""
-    return any("every" in code_names(each.__code__) for each in start_functions(cls))
-
-
 def _of_start(cls: type) -> dict[str, object]:
     members: dict[str, object] = {}
     names = ["on_start"]

@@ -1,4 +1,4 @@
-"""Schedules after a deploy: those of a class follow the code, and those of ``on_start`` are told of."""
+"""Schedules after a deploy: those of a class follow the code, and those of ``on_start`` stay as they were set."""
 
 import asyncio
 import json
@@ -191,12 +191,11 @@ async def test_sleeping_agents_follow_and_their_timers_are_listed(tmp_path, monk
         assert (await listed(capsys, tmp_path))["timers"] == rows
 
 
-async def test_a_sleeping_agent_that_keeps_the_schedule_of_on_start_is_told_of(tmp_path, caplog, capsys):
+async def test_a_sleeping_agent_keeps_the_schedule_that_on_start_set(tmp_path, capsys):
     async with Participant(hosts=[starts("1h")], folder=tmp_path, idle_after=0.02) as team:
         await team.call("bell/a", Ring())
         await until(lambda: team.statistics()["agents_asleep"])
     async with Participant(hosts=[starts("2h")], folder=tmp_path) as team:
-        assert "keeps the schedule 'bell' as '3600s'; on_start would now set '7200s'" in caplog.text
         await team.call("bell/b", Ring())
         assert await asyncio.to_thread(run, ["timers", "list", "--dir", str(tmp_path)]) == 0
     lines = [line.split()[-5:] for line in capsys.readouterr().out.splitlines()[1:]]
@@ -240,7 +239,7 @@ if OLD:
 """
 
 
-def test_check_tells_of_a_kept_schedule_and_passes_one_that_goes_with_its_handler(tmp_path):
+def test_check_passes_a_schedule_that_is_removed_with_its_handler(tmp_path):
     (tmp_path / "doors.py").write_text(SHOP)
     do = partial(
         subprocess.run, cwd=tmp_path, env=os.environ | {"PYTHONPATH": str(ROOT)}, capture_output=True, text=True
@@ -248,5 +247,3 @@ def test_check_tells_of_a_kept_schedule_and_passes_one_that_goes_with_its_handle
     do([sys.executable, "doors.py"], check=True)
     done = do([sys.executable, "-m", "cleancut", "check", "--app", "doors:agents", "--dir", "shop"])
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "keeps the schedule 'other'" in done.stdout
-    assert "'same'" not in done.stdout

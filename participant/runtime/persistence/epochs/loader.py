@@ -368,7 +368,6 @@ class EpochLoader:
                 continue
             host = waking(self._on_demand(record), record)
             load_stored(host, saved, allowed)
-            host.tell_of_schedules()
             if host.carried is not None:
                 carried.append(host)
         return carried
