@@ -2,19 +2,76 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from datetime import datetime, timedelta
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import AbstractContextManager
+from datetime import datetime, timedelta, tzinfo
 from random import Random  # noqa: TID251 - the turn's own
 from threading import Lock  # noqa: TID251 - it is made for threads
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, cast, overload
+from typing import Any, ParamSpec, Protocol, TypeVar, cast, overload
+from uuid import UUID  # noqa: TID251 - only the type
 
 from participant.agents.steps.rules import DoubtfulStep
-
-if TYPE_CHECKING:
-    from participant.agents.context import Context
+from protocol.ids import AgentId
 
 T = TypeVar("T")
 P = ParamSpec("P")
+
+
+class NamedSink(Protocol):
+    """A sink, as far as an agent is concerned."""
+
+    @property
+    def name(self) -> str:
+        """Unique in the cluster."""
+        ...
+
+
+class AsyncContext(Protocol):
+    """The members of `Context` that a `BlockingContext` forwards to."""
+
+    source: AgentId
+    input_token: str
+    attempt: int
+    committed: int
+    closed: bool
+
+    @property
+    def self_id(self) -> AgentId: ...
+    @property
+    def message_id(self) -> bytes: ...
+    @property
+    def origin(self) -> str: ...
+    @property
+    def headers(self) -> Mapping[str, str]: ...
+    @property
+    def planned(self) -> datetime | None: ...
+    @property
+    def is_call(self) -> bool: ...
+    @property
+    def cancelled(self) -> bool: ...
+    @property
+    def random(self) -> Random: ...
+    @property
+    def step(self) -> Callable[..., Awaitable[Any]]: ...
+    def call(self, target: str, message: object) -> Awaitable[Any]: ...
+    def ask(self, question: object) -> Awaitable[Any]: ...
+    def send(self, target: str, message: object) -> None: ...
+    def after(self, seconds: float | str | timedelta, message: object, *, key: str | None = None) -> None: ...
+    def at(self, when: datetime, message: object, *, key: str | None = None) -> None: ...
+    def every(
+        self, schedule: float | str | timedelta, message: object, *, zone: str | tzinfo = "UTC", key: str | None = None
+    ) -> str: ...
+    def cancel_timer(self, key: str) -> None: ...
+    def emit(self, sink: NamedSink | str, payload: object) -> None: ...
+    def stream(self, item: object) -> None: ...
+    def now(self) -> datetime: ...
+    def uuid(self) -> UUID: ...
+    def sleep(self, duration: float | str | timedelta) -> Awaitable[None]: ...
+    def lane(self, name: str) -> AbstractContextManager[None]: ...
+    def commit(self) -> Awaitable[None]: ...
+    def in_doubt(self) -> Awaitable[tuple[DoubtfulStep, ...]]: ...
+    def forget(self) -> None: ...
+    def request_epoch(self, reason: str) -> None: ...
 
 
 class BlockingContext:
@@ -29,36 +86,35 @@ class BlockingContext:
 
     def __init__(
         self,
-        context: Any,  # noqa: ANN401 - a `Context`, whose module imports this one
+        context: AsyncContext,
         wait: Callable[[Callable[[], Awaitable[Any]]], Any],
         *,
         on_loop: bool = False,
     ) -> None:
-        self._context: Context = context
+        self._context = context
         self._wait = wait
         self._on_loop = on_loop
         self._lock = Lock()
-        turn = self._context
-        self.self_id = turn.self_id
-        self.message_id = turn.message_id
-        self.source = turn.source
-        self.input_token = turn.input_token
-        self.origin = turn.origin
-        self.headers = turn.headers
-        self.planned = turn.planned
-        self.is_call = turn.is_call
+        self.self_id = context.self_id
+        self.message_id = context.message_id
+        self.source = context.source
+        self.input_token = context.input_token
+        self.origin = context.origin
+        self.headers = context.headers
+        self.planned = context.planned
+        self.is_call = context.is_call
         # These only append to the turn's lists, which are not read until the turn ends.
-        self.send = self._alone(turn.send)
-        self.after = self._alone(turn.after)
+        self.send = self._alone(context.send)
+        self.after = self._alone(context.after)
         self.at = self._alone(context.at)
         self.every = self._alone(context.every)
         self.cancel_timer = self._alone(context.cancel_timer)
-        self.uuid = self._alone(turn.uuid)
-        self.lane = turn.lane
-        self.stream = turn.stream
-        self.forget = self._alone(turn.forget)
-        self.emit = self._alone(turn.emit)
-        self.request_epoch = self._alone(turn.request_epoch)
+        self.uuid = self._alone(context.uuid)
+        self.lane = context.lane
+        self.stream = context.stream
+        self.forget = self._alone(context.forget)
+        self.emit = self._alone(context.emit)
+        self.request_epoch = self._alone(context.request_epoch)
 
     def _alone(self, method: Callable[P, T]) -> Callable[P, T]:
         """Wrap a method so that only one thread runs it at a time."""

@@ -59,12 +59,12 @@ from protocol.limits import CALL_SECONDS, MESSAGE_BYTES_MAX
 from protocol.outputs.output import output_id
 
 if TYPE_CHECKING:
-    from collections.abc import Container
+    from collections.abc import Collection, Container
 
     from participant.agents.messaging.messages import MessageRegistry
     from participant.agents.replay.history import Made
     from participant.agents.steps.objects import Fixtures
-    from participant.agents.steps.rules import Steps
+    from participant.agents.steps.rules import Call
     from participant.agents.streaming import Streamer, TurnSource
     from participant.state.in_step import HandlerAtRest
     from protocol.epochs.journal import Position
@@ -142,6 +142,31 @@ class Caller(Protocol):
 
     def turn_over(self, context: Context, *, done: bool) -> None:
         """End the waits of a turn. `done`: its message is not handled again."""
+        ...
+
+
+class Steps(Protocol):
+    """What a context needs of its participant to make steps and questions."""
+
+    @property
+    def trails(self) -> object:
+        """Stores replay histories in the effect ledger (`participant.runtime.execution.replay.run.TrailLedger`)."""
+        ...
+
+    async def in_doubt(self, agents: Collection[str]) -> tuple[DoubtfulStep, ...]:
+        """These agents' steps that have no recorded outcome and are not running here, oldest first."""
+        ...
+
+    def step(self, context: Context, calls: TurnSteps, call: Call) -> Awaitable[Any]:
+        """Execute a step or ask a question, or return its recorded outcome."""
+        ...
+
+    def token_of(self, lineage: str, turn_id: bytes, position: Position, number: int) -> str:
+        """The token of a position in an agent's turn, for a round."""
+        ...
+
+    def turn_over(self, context: Context, calls: TurnSteps, *, done: bool) -> None:
+        """A turn that made calls has ended; `done`: its message will never be handled again."""
         ...
 
 

@@ -11,8 +11,6 @@ import pytest
 ROOT = Path(__file__).parents[2]
 CIRCLES = {
     # The parts of an object name their owner's type.
-    "participant.agents.hosting.host": 12,
-    "participant.agents.context": 5,
     "participant.state.fields": 7,
     # Types hold each other, and so do their encoders.
     "participant.state.encoding.schema": 9,

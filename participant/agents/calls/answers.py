@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable
 
     from participant.agents.context import Context
-    from participant.agents.hosting.host import AgentHost
+    from participant.agents.hosting.interface import MailboxHost
 
 FORGOTTEN: Final = "it was forgotten, with all its messages"
 """The failure reason of a call that was dropped, without a dead letter, because its agent was deleted."""
@@ -48,7 +48,7 @@ def answering(entry: Handler, agent: Agent) -> Handler:
 
     def answer(ctx: Context, value: object) -> None:
         ctx.check_open()
-        request = cast("AgentHost", ctx.host).mailbox[0][0]
+        request = cast("MailboxHost", ctx.host).mailbox[0][0]
         target, request_type = (ctx.self_id, "") if request.source == OUTSIDE else (request.source, request.type)
         body = Answer(request.id, request_type, *encode_answer(value, declared, ctx.self_id))
         delivery = signal(ctx.self_id, target, ANSWER_TYPE, body)

@@ -7,7 +7,7 @@ No dead letter is ever dropped to make room. An agent that has too many stops, u
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 import msgspec
 from blake3 import blake3
@@ -22,10 +22,20 @@ from protocol.limits import DEAD_LETTERS_BYTES_MAX, DEAD_LETTERS_MAX
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from participant.agents.hosting.host import AgentHost
+    from participant.agents.calls.replies import KeptReplies
+    from participant.agents.scheduling.timers import TimerHost
     from protocol.envelope import Envelope
     from protocol.epochs.dead_letters import Letter
     from protocol.epochs.journal import FinishedStep
+
+    class DeadLetterHost(TimerHost, Protocol):
+        """The members of `AgentHost` that dead letters use."""
+
+        letters: Letters
+        replies: KeptReplies | None
+        dead: bool
+        stop_cause: StopCause | None
+
 
 FULL: Final = StopCause(
     reason="it has no room for more dead letters; it resumes after `cleancut dead-letters retry` or `drop`", full=True
@@ -108,7 +118,7 @@ def with_own_id(message: Envelope) -> Envelope:
     return msgspec.structs.replace(message, id=b"\0" + digest)
 
 
-def put_aside(host: AgentHost, letter: Letter) -> None:
+def put_aside(host: DeadLetterHost, letter: Letter) -> None:
     """Store a dead letter, and stop the agent if that reaches the limit."""
     earlier = host.letters.get(letter.message.id)
     if earlier is not None and earlier.message.body != letter.message.body:
@@ -122,7 +132,7 @@ def put_aside(host: AgentHost, letter: Letter) -> None:
         stop(host, FULL)
 
 
-def drop(host: AgentHost, identity: bytes) -> Letter | None:
+def drop(host: DeadLetterHost, identity: bytes) -> Letter | None:
     """Remove and return a dead letter, if it exists. An agent that had stopped for lack of capacity resumes."""
     letter = host.letters.pop(identity)
     if host.stop_cause is not None and host.stop_cause.full and not host.letters.full:
@@ -130,13 +140,13 @@ def drop(host: AgentHost, identity: bytes) -> Letter | None:
     return letter
 
 
-def retry(host: AgentHost, identity: bytes) -> tuple[Envelope, bytes] | None:
+def retry(host: DeadLetterHost, identity: bytes) -> tuple[Envelope, bytes] | None:
     """Turn a dead letter, if it exists, back into a message with its attempts reset. The caller delivers it."""
     letter = drop(host, identity)
     return None if letter is None else _as_message(host, letter)
 
 
-def retry_rejected(host: AgentHost, letter: Letter) -> tuple[Envelope, bytes]:
+def retry_rejected(host: DeadLetterHost, letter: Letter) -> tuple[Envelope, bytes]:
     """Withdraw the rejection of a call, and make it a message again. The caller delivers it."""
     if host.replies is not None:
         host.replies.remove(letter.message.id)
@@ -144,26 +154,26 @@ def retry_rejected(host: AgentHost, letter: Letter) -> tuple[Envelope, bytes]:
     return _as_message(host, letter)
 
 
-def _as_message(host: AgentHost, letter: Letter) -> tuple[Envelope, bytes]:
+def _as_message(host: DeadLetterHost, letter: Letter) -> tuple[Envelope, bytes]:
     set_journal(host, letter.message.turn_id, tuple(map(_as_recorded, letter.steps)))
     message = msgspec.structs.replace(letter.message, attempts=0)
     note_fired(host, message)
     return message, encode_envelope(message)
 
 
-def set_journal(host: AgentHost, identity: bytes, steps: tuple[FinishedStep, ...]) -> None:
+def set_journal(host: DeadLetterHost, identity: bytes, steps: tuple[FinishedStep, ...]) -> None:
     """Set the finished steps with which a turn begins. `identity`: see `Envelope.turn_id`."""
     if steps:
         host.journals[identity] = {step.position: step for step in steps}
 
 
-def stop(host: AgentHost, cause: StopCause | None) -> None:
+def stop(host: DeadLetterHost, cause: StopCause | None) -> None:
     """Prevent an agent from starting turns."""
     host.dead = True
     host.stop_cause = cause
 
 
-def resume(host: AgentHost) -> None:
+def resume(host: DeadLetterHost) -> None:
     """Let a stopped agent begin turns again."""
     if host.mailbox and not (host.stop_cause is not None and host.stop_cause.full):
         turn = host.mailbox[0][0].turn_id

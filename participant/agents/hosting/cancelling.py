@@ -30,7 +30,7 @@ from protocol.limits import CANCEL_COMMITS_MAX, EARLY_CANCELS_MAX
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from participant.agents.hosting.host import AgentHost
+    from participant.agents.hosting.interface import MailboxHost
     from protocol.envelope import Envelope
 
 WhenBusy: TypeAlias = Literal["wait", "cancel", "refuse"]
@@ -53,7 +53,7 @@ def check_when_busy(when_busy: object) -> None:
         raise ValueError(f"when_busy is {when_busy!r:.60}; it must be wait, cancel or refuse")
 
 
-def take_order(host: AgentHost, request: Envelope) -> None:
+def take_order(host: MailboxHost, request: Envelope) -> None:
     """Mark the messages that a cancellation request names. The mark's ``shown`` field holds the requester."""
     pending = {message.id: message for message, _ in host.unhandled()}
     requester = dict(request.headers).get(ORDERED_BY, "") if request.source == OUTSIDE else request.source
@@ -75,7 +75,7 @@ def new_mark(turn: bytes, commits: int, by: str) -> FinishedStep:
     return FinishedStep(turn, CANCEL, MARK[1], 0, "done", msgspec.msgpack.encode(commits), _ORDERED, b"", by)
 
 
-def put_mark(host: AgentHost, turn: bytes, mark: FinishedStep | None) -> None:
+def put_mark(host: MailboxHost, turn: bytes, mark: FinishedStep | None) -> None:
     """Write a mark into a turn's journal, unless it has one. At a commit, the next turn inherits the mark."""
     if mark is not None:
         host.journals.setdefault(turn, {}).setdefault(MARK, msgspec.structs.replace(mark, message_id=turn))
@@ -86,7 +86,7 @@ def tidied_mark(turn: bytes) -> FinishedStep:
     return FinishedStep(turn, CANCEL, MARK[1], 0, "done", msgspec.msgpack.encode(0), _TIDIED_UP, b"", "")
 
 
-def has_tidied_up(host: AgentHost, message: Envelope) -> bool:
+def has_tidied_up(host: MailboxHost, message: Envelope) -> bool:
     """Whether the handler of a marked message has committed since it saw the cancellation."""
     mark = mark_of(host, message)
     if mark is not None and not mark.reason:
@@ -95,7 +95,7 @@ def has_tidied_up(host: AgentHost, message: Envelope) -> bool:
     return mark is not None and mark.reason == _TIDIED_UP
 
 
-def mark_of(host: AgentHost, message: Envelope) -> FinishedStep | None:
+def mark_of(host: MailboxHost, message: Envelope) -> FinishedStep | None:
     """The message's cancellation mark, if any. An undo cannot be cancelled: other agents may have followed it."""
     mark = host.journals.get(message.turn_id, {}).get(MARK) if host.journals else None
     return None if mark is None or message.type.startswith(UNDO_PREFIX) else mark
@@ -106,19 +106,21 @@ def why_left_out(message: Envelope) -> str:
     return message.headers[0][1] if message.headers and message.headers[0][0] == LEFT_OUT else ""
 
 
-def is_due(host: AgentHost, message: Envelope) -> bool:
+def is_due(host: MailboxHost, message: Envelope) -> bool:
     """Whether a message is marked, and has repeated all the commits that it made before the request."""
     mark = mark_of(host, message)
     return mark is not None and message.commits >= msgspec.msgpack.decode(mark.result, type=int)
 
 
-def later_turns(host: AgentHost, message: Envelope) -> Iterator[bytes]:
+def later_turns(host: MailboxHost, message: Envelope) -> Iterator[bytes]:
     """Ids of later turns that the message may have reached before a rollback, unknown to the cancellation request."""
     for more in range(1, CANCEL_COMMITS_MAX + 1) if host.undone is not None else ():
         yield msgspec.structs.replace(message, commits=message.commits + more).turn_id
 
 
-def work_of(host: AgentHost | None, coming: Iterable[Envelope] = (), asleep: Iterable[Envelope] = ()) -> list[Envelope]:
+def work_of(
+    host: MailboxHost | None, coming: Iterable[Envelope] = (), asleep: Iterable[Envelope] = ()
+) -> list[Envelope]:
     """The messages that can be cancelled, starting with that of the current turn.
 
     `coming` are inputs that are not yet durable, and `asleep` is the mailbox of a turn that was evicted from memory.
@@ -134,7 +136,11 @@ def work_of(host: AgentHost | None, coming: Iterable[Envelope] = (), asleep: Ite
 
 
 def in_the_way(
-    agent: str, host: AgentHost | None, coming: Iterable[Envelope], when_busy: WhenBusy, asleep: Iterable[Envelope] = ()
+    agent: str,
+    host: MailboxHost | None,
+    coming: Iterable[Envelope],
+    when_busy: WhenBusy,
+    asleep: Iterable[Envelope] = (),
 ) -> list[Named]:
     """The messages that a new input cancels: that of the current turn, and all inputs that wait.
 

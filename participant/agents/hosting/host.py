@@ -76,13 +76,12 @@ from protocol.ids import MESSAGE_ID_BYTES, AgentId
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Coroutine, Iterable, Iterator, Mapping, Sequence
 
-    from participant.agents.context import Caller
+    from participant.agents.context import Caller, Steps
     from participant.agents.hosting.files import AgentFiles
     from participant.agents.messaging.message_types import MessageType
     from participant.agents.messaging.messages import MessageRegistry
     from participant.agents.persistence.history import Historian
     from participant.agents.persistence.migrations import SavedField
-    from participant.agents.steps.rules import Steps
     from participant.agents.undo.keeper import Keeper
     from participant.agents.versions.policy import Hold
     from participant.effects.undone import UndoneEffects

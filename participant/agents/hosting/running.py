@@ -53,7 +53,7 @@ def current() -> Context:
     # Background tasks that a non-repeatable step left behind keep running, but cannot take steps.
     if (inner := INNER.get()) is not None and (not inner.closed or cast("Any", inner).repeats):
         inner.check_open()
-        return inner
+        return cast("Context", inner)
     context = TURN_CONTEXT.get()
     if not isinstance(context, Context):
         raise LocalProtocolError("current() outside of a turn: only code that a handler calls has a context")

@@ -24,8 +24,7 @@ from protocol.ids import MESSAGE_ID_BYTES
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-    from participant.agents.hosting.host import AgentHost
-    from participant.agents.scheduling.timers import Change
+    from participant.agents.scheduling.timers import Change, TimerHost
 
 
 def are_behind(marks: Iterable[str], declared: Mapping[str, Every]) -> bool:
@@ -35,7 +34,7 @@ def are_behind(marks: Iterable[str], declared: Mapping[str, Every]) -> bool:
     )
 
 
-def is_behind(host: AgentHost) -> bool:
+def is_behind(host: TimerHost) -> bool:
     """Whether a loaded agent's schedules differ from those of its class."""
     held = ticks(host)
     declared = host.agent.__cleancut_schedules__
@@ -49,7 +48,7 @@ def is_replaced(message: Envelope, declared: Mapping[str, Every]) -> bool:
     return timer.set_by != declared[timer.key].mark if timer.key in declared else timer.set_by.startswith(BY_CLASS)
 
 
-def changes(host: AgentHost, now: int) -> list[Change]:
+def changes(host: TimerHost, now: int) -> list[Change]:
     """The timer changes that bring an agent's schedules in line with its class."""
     declared: Mapping[str, Every] = host.agent.__cleancut_schedules__
     all_ticks = ticks(host)
@@ -78,6 +77,6 @@ def first_time(schedule: Schedule, old: Timer | None, now: int) -> int:
     return next_time(schedule, since, since)
 
 
-def _id(host: AgentHost, key: str, at: int) -> bytes:
+def _id(host: TimerHost, key: str, at: int) -> bytes:
     """A message id outside the turn's own sequence, so that the ids of its sends do not depend on the schedules."""
     return blake3(msgspec.msgpack.encode(("cleancut schedule", host.lineage, key, at))).digest(length=MESSAGE_ID_BYTES)

@@ -14,7 +14,7 @@ Rules:
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from typing import TYPE_CHECKING, TypeAlias, cast
+from typing import TYPE_CHECKING, Protocol, TypeAlias, cast
 
 from participant.agents.failures.retries import Fired
 from participant.agents.scheduling.schedules import CANCEL_TIMER_TYPE, next_time, this_time
@@ -25,7 +25,16 @@ if TYPE_CHECKING:
     from collections.abc import Container, Iterable, Mapping
 
     from participant.agents.context import Context
-    from participant.agents.hosting.host import AgentHost
+    from participant.agents.hosting.interface import MailboxHost
+
+    class TimerHost(MailboxHost, Protocol):
+        """The members of `AgentHost` that timers use."""
+
+        timers: list[Pending]
+        timer_keys: Keys | None
+
+        def set_timer(self, due: int, envelope: Envelope, data: bytes) -> None: ...
+
 
 Pending: TypeAlias = tuple[int, int, Envelope, bytes]
 """Due instant, order of setting, message, encoded message."""
@@ -54,7 +63,7 @@ def is_tick(message: Envelope) -> bool:
     return message.timer is not None and message.timer.schedule is not None
 
 
-def ticks(host: AgentHost) -> list[tuple[Envelope, Timer]]:
+def ticks(host: TimerHost) -> list[tuple[Envelope, Timer]]:
     """An agent's schedules, whether they are due or not."""
     if host.timer_keys is None:
         return []
@@ -62,20 +71,20 @@ def ticks(host: AgentHost) -> list[tuple[Envelope, Timer]]:
     return [(message, message.timer) for message in messages if message.timer is not None and is_tick(message)]
 
 
-def add(host: AgentHost, timer: Pending) -> None:
+def add(host: TimerHost, timer: Pending) -> None:
     """Add a timer, without replacing others that have its key."""
     insort(host.timers, timer)
     if key := key_of(timer[2]):
         _keys(host).pending.setdefault(key, []).append(timer)
 
 
-def remove(host: AgentHost, timer: Pending) -> None:
+def remove(host: TimerHost, timer: Pending) -> None:
     """Remove a timer that has not fired."""
     del host.timers[bisect_left(host.timers, timer[:2])]
     _unlist(host, timer)
 
 
-def fire(host: AgentHost, now: int) -> int:
+def fire(host: TimerHost, now: int) -> int:
     """Move the messages of due timers into the mailbox. Returns how many there were."""
     if host.timer_keys is not None and not host.mailbox and not host.retries:
         host.timer_keys.fired.clear()  # such as those that have become dead letters
@@ -88,7 +97,7 @@ def fire(host: AgentHost, now: int) -> int:
     return len(due)
 
 
-def note_fired(host: AgentHost, message: Envelope) -> None:
+def note_fired(host: TimerHost, message: Envelope) -> None:
     """Index a message that enters the mailbox, if it comes from a timer with a key."""
     if key := key_of(message):
         _keys(host).fired.setdefault(key, set()).add(message.id)
@@ -110,7 +119,7 @@ def replaced(changes: Iterable[Change]) -> tuple[dict[str, bool], list[Change]]:
     return keys, left[::-1]
 
 
-def cancel(host: AgentHost, keys: Mapping[str, bool], handled: bytes) -> int:
+def cancel(host: TimerHost, keys: Mapping[str, bool], handled: bytes) -> int:
     """Cancel the timers with these keys, except the message `handled`. Returns the bytes freed in the mailbox."""
     known = host.timer_keys
     if known is None:
@@ -127,7 +136,7 @@ def cancel(host: AgentHost, keys: Mapping[str, bool], handled: bytes) -> int:
     return _drop(host, fired, handled) if fired else 0
 
 
-def commit(host: AgentHost, context: Context, now: int) -> tuple[list[Change], int]:
+def commit(host: TimerHost, context: Context, now: int) -> tuple[list[Change], int]:
     """Apply a turn's timer changes. Returns them with their delays from `now`, and the bytes freed in the mailbox."""
     changes = [
         (max(0, message.timer.at - context.wall()) if message.timer and message.timer.at else delay, message, data)
@@ -142,7 +151,7 @@ def commit(host: AgentHost, context: Context, now: int) -> tuple[list[Change], i
 
 def tick(_agent: object, context: Context, _message: None) -> None:
     """Handle a schedule's internal timer. Missed occurrences are coalesced into this one."""
-    due = cast("AgentHost", context.host).mailbox[0][0]
+    due = cast("TimerHost", context.host).mailbox[0][0]
     timer = due.timer
     assert timer is not None, "only a timer has a schedule"
     assert timer.schedule is not None, "the host dispatches only ticks here"
@@ -155,13 +164,13 @@ def tick(_agent: object, context: Context, _message: None) -> None:
     context.set_timer(0, content, Timer(timer.key, following, timer.schedule, of_tick=True, set_by=timer.set_by))
 
 
-def _keys(host: AgentHost) -> Keys:
+def _keys(host: TimerHost) -> Keys:
     if host.timer_keys is None:
         host.timer_keys = Keys()
     return host.timer_keys
 
 
-def _unlist(host: AgentHost, timer: Pending) -> None:
+def _unlist(host: TimerHost, timer: Pending) -> None:
     if key := key_of(timer[2]):
         pending = _keys(host).pending
         pending[key].remove(timer)
@@ -169,7 +178,7 @@ def _unlist(host: AgentHost, timer: Pending) -> None:
             del pending[key]
 
 
-def _drop(host: AgentHost, messages: Container[bytes], handled: bytes) -> int:
+def _drop(host: TimerHost, messages: Container[bytes], handled: bytes) -> int:
     """Remove messages from the mailbox and the retry queue, along with the journals of their failed attempts."""
     mailbox = host.mailbox
     # After `Context.commit`, the message of the turn stays the first.

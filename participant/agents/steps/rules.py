@@ -58,18 +58,31 @@ from protocol.limits import (
 from protocol.outputs.output import FencingToken
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Collection
-
-    from participant.agents.context import Context
+    from participant.agents.replay.lanes import Lane
     from participant.effects.entries import Entry
     from protocol.epochs.journal import Position
 
 OnDiverged = Literal["refuse", "replay", "ask", "again"]
 STEP_NAME_CHARS_MAX: Final = 128
 
+
+class StepContext(Protocol):
+    """The context of a step's function. `participant.agents.steps.nested.InnerContext` implements it."""
+
+    closed: bool
+
+    @property
+    def host(self) -> object:
+        """The host of the agent whose turn took the step."""
+        ...
+
+    def check_open(self) -> None: ...
+    def current_lane(self) -> Lane: ...
+
+
 IN_STEP: Final[ContextVar[str]] = ContextVar("cleancut step", default="")
 """Name of the step in which the running code was started; "": in none."""
-INNER: Final[ContextVar[Context | None]] = ContextVar("cleancut inner steps", default=None)
+INNER: Final[ContextVar[StepContext | None]] = ContextVar("cleancut inner steps", default=None)
 """The context of that step's function, if it may take steps itself (`participant.agents.steps.nested`)."""
 
 
@@ -442,31 +455,6 @@ class DoubtfulStep(msgspec.Struct, frozen=True, kw_only=True):
     """The token that the step's function got."""
     shown: str
     """Its arguments on one line, which may be cut short."""
-
-
-class Steps(Protocol):
-    """What a context needs of its participant to make steps and questions."""
-
-    @property
-    def trails(self) -> object:
-        """Stores replay histories in the effect ledger (`participant.runtime.execution.replay.run.TrailLedger`)."""
-        ...
-
-    async def in_doubt(self, agents: Collection[str]) -> tuple[DoubtfulStep, ...]:
-        """These agents' steps that have no recorded outcome and are not running here, oldest first."""
-        ...
-
-    def step(self, context: Context, calls: TurnSteps, call: Call) -> Awaitable[Any]:
-        """Execute a step or ask a question, or return its recorded outcome."""
-        ...
-
-    def token_of(self, lineage: str, turn_id: bytes, position: Position, number: int) -> str:
-        """The token of a position in an agent's turn, for a round."""
-        ...
-
-    def turn_over(self, context: Context, calls: TurnSteps, *, done: bool) -> None:
-        """A turn that made calls has ended; `done`: its message will never be handled again."""
-        ...
 
 
 def encode_given(schema: Schema | None, value: object, label: str) -> bytes:

@@ -40,8 +40,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator
 
     from participant.agents.context import Context
-    from participant.agents.hosting.host import AgentHost
-    from participant.agents.undo.keeper import Keeper
+    from participant.agents.undo.keeper import Keeper, UndoHost
     from protocol.undo.records import Timers
 
 log = logging.getLogger("cleancut.participant.turns")
@@ -58,7 +57,7 @@ def handler_of(name: str) -> tuple[Callable[[bytes], Any], Handler] | None:
 
 
 async def _obey(_agent: object, ctx: Context, command: Undo | Redo | Copy | Move) -> Any:  # noqa: ANN401 - plain data
-    host = cast("AgentHost", ctx.host)
+    host = cast("UndoHost", ctx.host)
     if isinstance(command, Move) == (ctx.source == OUTSIDE):
         return refusal(Refused("bad-message", f"{ctx.source} is not allowed to send this command"))
     try:
@@ -76,7 +75,7 @@ async def _obey(_agent: object, ctx: Context, command: Undo | Redo | Copy | Move
 class _Order:
     """Executes one command within a turn. Its methods raise `Refused` before they change anything."""
 
-    def __init__(self, host: AgentHost, ctx: Context) -> None:
+    def __init__(self, host: UndoHost, ctx: Context) -> None:
         self._host = host
         self._ctx = ctx
         self._keeper = cast("Keeper", host.undo)

@@ -11,7 +11,7 @@ import contextvars
 import threading
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from participant.agents.hosting.running import IN_THREAD
 from participant.agents.steps.nested import top_of
@@ -88,7 +88,7 @@ class OtherThreads:
 
         async def make() -> Any:  # noqa: ANN401 - the call's own
             context.check_open()
-            run, task = run_of(INNER.get() or context), asyncio.current_task()
+            run, task = run_of(cast("Context", INNER.get() or context)), asyncio.current_task()
             assert task is not None, "`begin` has made it"
             run.has_threads = True
             run.order.strands.call_for(thread, task)
