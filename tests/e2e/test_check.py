@@ -52,7 +52,7 @@ OF_WORK = {
     "arguments": (1, "desk/b: its open turn would wait", "now wants (Order(name='lamp'), 5)\n"),
     "last-step": (1, "desk/b: its open turn would wait", "step ship", "by air"),
     "no-step": (6, "not tried: desk/a", "has not reached the recorded step charge"),
-    "returns,no-step": (0, "warning: agent desk/a: an earlier run of this turn has done 1 steps"),
+    "returns,no-step": (0, "warning: agent desk/a: an earlier run of this turn executed 1 steps"),
     "turn-fails": (1, "desk/a and 1 more: its open turn over Order fails: AssertionError"),
 }
 

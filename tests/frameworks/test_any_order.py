@@ -111,9 +111,9 @@ def test_a_run_whose_record_another_has_taken_does_not_pay_again(rig, how):
     rig.kill_at("DO buy(bob) #0", TALK, how, BUY, "ann bob cid")
     process = rig.start(TALK, how, BUY, "cid ann bob")
     assert (
-        "has got its record" in process.result() or how == "openai_agents"
+        "recorded result was given" in process.result() or how == "openai_agents"
     )  # the SDK gives a tool's error to the model
-    assert "has got its record" in process.output
+    assert "recorded result was given" in process.output
     assert rig.tool_calls() == {"buy ann": 1}
 
 

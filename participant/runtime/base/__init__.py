@@ -1,1 +1,1 @@
-"""Tools that all parts of the driver use: clock, tasks, threads, pauses between attempts."""
+"""Utilities for the whole participant runtime: clock, tasks, threads, signals and retry backoff."""

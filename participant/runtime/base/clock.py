@@ -18,14 +18,14 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 _LOOK_NS: Final = 1_000_000_000
-"""After the machine has slept, a timer is late by this much at most."""
+"""Interval between checks for a system suspend. It bounds how late a timer fires after the machine resumes."""
 
 
 class Cancellable(Protocol):
-    """A call that waits for its time."""
+    """A handle to a scheduled callback."""
 
     def cancel(self) -> None:
-        """Do not make the call."""
+        """Cancel the callback."""
         ...
 
 
@@ -33,11 +33,11 @@ class Clock(Protocol):
     """Time as the driver sees it."""
 
     def now(self) -> Instant:
-        """Nanoseconds since the start. This never goes back."""
+        """Monotonic nanoseconds since the start."""
         ...
 
     def call_at(self, at: int, callback: Callable[[], None]) -> Cancellable:
-        """Call from the event loop, at this instant or a little later."""
+        """Schedule a callback on the event loop, no earlier than the instant `at`."""
         ...
 
     def stopwatch(self) -> int:
@@ -48,8 +48,8 @@ class Clock(Protocol):
 class LoopClock:
     """The machine's uptime, with timers on the running event loop.
 
-    The loop's own time stands still while the machine sleeps. So while there are long timers, this looks now and then
-    whether the two times have drifted apart, and sets these timers anew.
+    The event loop's clock stops while the machine is suspended, but uptime does not. While long timers are pending,
+    this class periodically compares the two clocks, and reschedules those timers if they have drifted apart.
     """
 
     __slots__ = ("_long", "_look", "_loop", "_origin", "_slept")
@@ -60,22 +60,22 @@ class LoopClock:
         self._long: dict[_LongTimer, None] = {}
         self._look: asyncio.TimerHandle | None = None
         self._slept = 0
-        """How far the uptime was ahead of the loop's time when all long timers were right."""
+        """The offset of uptime from the loop's clock when the long timers were last scheduled."""
 
     def now(self) -> Instant:
-        """Nanoseconds since this clock was made."""
-        return uptime_ns() - self._origin  # type: ignore[return-value]  # `Instant(...)` is a call, and each event asks
+        """Nanoseconds since this clock was created."""
+        return uptime_ns() - self._origin  # type: ignore[return-value]  # hot path: avoids calling `Instant`
 
     def call_at(self, at: int, callback: Callable[[], None]) -> Cancellable:
-        """Call from the event loop. If the instant has passed, call in the loop's next turn."""
-        left = at - self.now()
-        if left <= _LOOK_NS:
-            return self._loop.call_later(max(0, left) / 1e9, callback)
+        """Schedule a callback. If the instant has passed, it runs in the next loop iteration."""
+        remaining_ns = at - self.now()
+        if remaining_ns <= _LOOK_NS:
+            return self._loop.call_later(max(0, remaining_ns) / 1e9, callback)
         if self._look is None:
             self._slept = self._ahead()
             self._look_later()
         timer = _LongTimer(self._long, at, callback)
-        timer.set(self._loop, left)
+        timer.set(self._loop, remaining_ns)
         return timer
 
     stopwatch = staticmethod(time.monotonic_ns)
@@ -88,16 +88,17 @@ class LoopClock:
 
     def _look_for_sleep(self) -> None:
         self._look = None
-        if (ahead := self._ahead()) - self._slept > _LOOK_NS:
-            self._slept, now = ahead, self.now()
-            for timer in sorted(self._long, key=lambda each: each.at):
+        if (offset := self._ahead()) - self._slept > _LOOK_NS:
+            self._slept = offset
+            now = self.now()
+            for timer in sorted(self._long, key=lambda pending: pending.at):
                 timer.set(self._loop, timer.at - now)
         if self._long:
             self._look_later()
 
 
 class _LongTimer:
-    """A timer of the loop that can be set anew. It is among `waiting` until it fires or is cancelled."""
+    """A loop timer that can be rescheduled. It stays in `waiting` until it fires or is cancelled."""
 
     __slots__ = ("_callback", "_context", "_handle", "_waiting", "at")
 
@@ -109,14 +110,14 @@ class _LongTimer:
         self._waiting = waiting
         waiting[self] = None
 
-    def set(self, loop: asyncio.AbstractEventLoop, left: int) -> None:
-        """Fire after so many nanoseconds of the loop's time. Overdue timers keep their order."""
+    def set(self, loop: asyncio.AbstractEventLoop, delay_ns: int) -> None:
+        """Schedule the timer, replacing any earlier schedule. Overdue timers keep their order."""
         if self._handle is not None:
             self._handle.cancel()
-        self._handle = loop.call_later(left / 1e9, self._fire, context=self._context)
+        self._handle = loop.call_later(delay_ns / 1e9, self._fire, context=self._context)
 
     def cancel(self) -> None:
-        """Do not make the call."""
+        """Cancel the callback."""
         self._waiting.pop(self, None)
         if self._handle is not None:
             self._handle.cancel()

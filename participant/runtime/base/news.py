@@ -1,4 +1,4 @@
-"""Wakes one task that waits for any of several things, for a limited time."""
+"""A lightweight notification for a single waiting task, with a timeout."""
 
 from __future__ import annotations
 
@@ -6,9 +6,10 @@ import asyncio
 
 
 class News:
-    """A listener waits once for each word of a stream. A task, `asyncio.wait` and a time limit would cost more than the word.
+    """Wakes one waiter.
 
-    Nothing is kept while nobody waits, so look first, and then wait without an ``await`` in between.
+    A stream listener waits once per chunk, and `asyncio.wait` with a task would cost more than handling the chunk. A
+    notification is lost if no task is waiting, so check the condition and then wait, with no ``await`` in between.
     """
 
     __slots__ = ("_waiter",)
@@ -17,14 +18,15 @@ class News:
         self._waiter: asyncio.Future[None] | None = None
 
     def tell(self, *_: object) -> None:
-        """End the wait. It may serve as the callback of a future."""
+        """Wake the waiter, if any. Can be used as a future's done callback."""
         if (waiter := self._waiter) is not None and not waiter.done():
             waiter.set_result(None)
 
     async def wait(self, seconds: float) -> None:
-        """Return at the next `tell`, or after this time."""
+        """Wait for the next `tell`, or until the timeout expires."""
         loop = asyncio.get_running_loop()
-        self._waiter, timer = loop.create_future(), loop.call_at(loop.time() + seconds, self.tell)
+        self._waiter = loop.create_future()
+        timer = loop.call_at(loop.time() + seconds, self.tell)
         try:
             await self._waiter
         finally:

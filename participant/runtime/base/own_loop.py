@@ -1,4 +1,7 @@
-"""A participant lives on one event loop of one process. Web servers call from threads, other loops and forked workers."""
+"""Routes calls to the event loop that started the participant, or refuses them.
+
+A participant runs on one loop in one process, but web servers call it from threads, other loops and forked workers.
+"""
 
 from __future__ import annotations
 
@@ -13,11 +16,11 @@ from protocol.errors import Refused
 
 Method = TypeVar("Method", bound=Callable[..., Coroutine[Any, Any, Any]])
 
-_WAY_OUT: Final = "Use a Client there, or in a thread a BlockingClient: it takes the same folder"
+_WAY_OUT: Final = "Use a Client with the same folder instead, or a BlockingClient in a thread"
 
 
 class _ThisThread(threading.local):
-    """Knows the process and thread where a participant was started. Asking asyncio costs Python 3.11 a system call."""
+    """Caches the process and thread id. On Python 3.11, asking asyncio for the running loop costs a system call."""
 
     place = 0, 0
 
@@ -27,16 +30,17 @@ os.register_at_fork(after_in_child=lambda: vars(_this_thread).clear())
 
 
 class OwnLoop:
-    """Where a participant was started."""
+    """The process, thread and event loop in which a participant was started."""
 
     def __init__(self) -> None:
         self.loop = asyncio.get_running_loop()
-        self._process, self._thread = os.getpid(), threading.get_ident()
+        self._process = os.getpid()
+        self._thread = threading.get_ident()
         _this_thread.place = self._place = self._process, self._thread
 
     @property
     def forked(self) -> bool:
-        """Whether this is another process."""
+        """Whether the caller is in a forked child process."""
         return self._process != os.getpid()
 
     def demand_process(self) -> None:
@@ -45,7 +49,7 @@ class OwnLoop:
             raise Refused("forked", f"this participant runs in process {self._process}, before a fork. {_WAY_OUT}")
 
     def runs_this_code(self) -> bool:
-        """Whether the caller is on the loop. In a forked child, asyncio knows of no running loop."""
+        """Whether the caller runs on the participant's loop. Always false in a forked child."""
         if _this_thread.place == self._place:
             return self.loop.is_running()
         try:
@@ -55,14 +59,16 @@ class OwnLoop:
 
     @property
     def takes_work(self) -> bool:
-        """Whether work can be handed to the loop. If that stands still, it does the work when it runs again."""
+        """Whether work can be scheduled on the loop. A stopped loop runs it when it resumes."""
         return not self.forked and not self.loop.is_closed()
 
-    def demand(self, what: str) -> None:
-        """Raise `Refused` anywhere but on the loop."""
+    def demand(self, operation: str) -> None:
+        """Raise `Refused` unless the caller runs on the participant's loop."""
         self.demand_process()
         if self._thread != threading.get_ident() or not self.loop.is_running():
-            raise Refused("other-loop", f"{what} needs the event loop that has started the participant. {_WAY_OUT}")
+            raise Refused(
+                "other-loop", f"{operation} needs the event loop that has started the participant. {_WAY_OUT}"
+            )
 
 
 def on_own_loop(method: Method) -> Method:
@@ -70,15 +76,15 @@ def on_own_loop(method: Method) -> Method:
 
     @functools.wraps(method)
     async def run(self: Any, /, *arguments: object, **settings: object) -> object:  # noqa: ANN401 - a participant
-        own: OwnLoop | None = self._own_loop
-        if own is not None:
-            own.demand_process()
-        if own is None or own.loop is asyncio.get_running_loop() or (self._closed and not own.loop.is_running()):
+        owner: OwnLoop | None = self._own_loop
+        if owner is not None:
+            owner.demand_process()
+        if owner is None or owner.loop is asyncio.get_running_loop() or (self._closed and not owner.loop.is_running()):
             return await method(self, *arguments, **settings)
-        if not own.loop.is_running():
-            own.demand(method.__name__)
+        if not owner.loop.is_running():
+            owner.demand(method.__name__)
         return await asyncio.wrap_future(
-            asyncio.run_coroutine_threadsafe(method(self, *arguments, **settings), own.loop)
+            asyncio.run_coroutine_threadsafe(method(self, *arguments, **settings), owner.loop)
         )
 
     return cast("Method", run)

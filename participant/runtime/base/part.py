@@ -1,4 +1,4 @@
-"""The base class of the parts of a participant's driver: what they learn of agents, epochs, rollbacks and the end."""
+"""The base class of a participant's runtime components ("parts"), with their lifecycle callbacks."""
 
 from __future__ import annotations
 
@@ -14,39 +14,39 @@ if TYPE_CHECKING:
 
 
 class Part:
-    """A part of the driver. It overrides methods that concern it. The driver calls all parts in order, on the event loop."""
+    """A runtime component. The driver calls each callback on all parts in order, on the event loop."""
 
     def added(self, hosts: Sequence[AgentHost]) -> None:
-        """The roster has these agents now. If a restore has brought them, they start with the next `entered`."""
+        """Called when agents are added to this process. Restored agents start at the next `entered`."""
 
     def removed(self, hosts: Sequence[AgentHost]) -> None:
-        """The roster does not have these agents any more. None of them runs a turn."""
+        """Called when agents are removed from this process. None of them is running a turn."""
 
     def entered(self, effect: EnterTopology) -> None:
-        """A topology begins. The agents run, and some may have come."""
+        """Called when a new topology takes effect. The agents are running, and may include new ones."""
 
     def cut(self, epoch: Epoch) -> None:
-        """The agents' state is being frozen for this epoch. What happens after this call is not in it."""
+        """Called when agent state is frozen for an epoch. Anything after this call is not in the snapshot."""
 
     def committed(self, epoch: Epoch) -> None:
-        """The epoch is committed."""
+        """Called when an epoch has committed."""
 
     def dropped(self, epoch: Epoch) -> None:
-        """The epoch has ended without being committed. Free what was kept for it."""
+        """Called when an epoch ends without committing. Release anything retained for it."""
 
     def halt(self) -> None:
-        """A rollback begins. Nothing counts until the agents start again."""
+        """Called when a rollback starts. All work is discarded until the agents restart."""
 
     def alerts(self) -> Iterable[Alert]:
-        """What an operator should know of now: one alert for each agent and kind. Each heartbeat asks."""
+        """Return the current alerts, at most one per agent and alert kind. Called for every heartbeat."""
         return ()
 
     def statistics(self) -> dict[str, int]:
-        """Its share of `Participant.statistics`."""
+        """Return this part's entries in `Participant.statistics`."""
         return {}
 
     def stop(self) -> None:
-        """Have no effect from now on. The participant ends, perhaps because another process has taken its place."""
+        """Stop all side effects immediately. Another process may already have replaced this participant."""
 
     async def close(self) -> None:
         """Close files and connections, and end tasks."""

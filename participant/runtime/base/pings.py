@@ -1,7 +1,7 @@
-"""Pings that count only the time in which this event loop could have read the answer.
+"""Keepalive pings whose timeout excludes time during which the event loop was blocked.
 
-The pings of libraries go by the clock. After user code has held the loop they find their time over, and cut a
-connection whose answer waits in the socket.
+Libraries time their pings by the clock. After user code has blocked the loop, they see a timeout and close a connection
+whose reply is already waiting in the socket.
 """
 
 from __future__ import annotations
@@ -13,15 +13,15 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 _LOOKS: Final = 5
-"""The time for an answer is waited in so many parts. However long the loop is held, that uses up only one of them."""
+"""The timeout is split into this many sleeps. A blocked loop uses up only one of them, however long it is blocked."""
 
 
 class Pings:
-    """Finds out whether the other end of one connection is silent.
+    """Detects that the peer of one connection has stopped responding.
 
     Args:
-        ping: Begins to send something that the other end answers.
-        seconds: A ping is sent after this long. The answer may take half as long.
+        ping: Starts sending a ping.
+        seconds: The interval between pings. The reply timeout is half of it.
     """
 
     def __init__(self, ping: Callable[[], object], seconds: float) -> None:
@@ -40,7 +40,7 @@ class Pings:
                 return
 
     async def answered(self) -> bool:
-        """Wait for as long as an answer may take. Returns whether anything has arrived since the last ping."""
+        """Wait up to the reply timeout. Return whether anything has arrived since the last ping."""
         for _ in range(_LOOKS):
             await asyncio.sleep(self._seconds / 2 / _LOOKS)
             if self.heard:

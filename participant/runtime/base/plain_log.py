@@ -1,7 +1,7 @@
-"""Keeps users' text from acting in the log: it begins no line of its own, and sends no command to a terminal.
+"""Prevents log injection by escaping newlines and terminal control characters in log records.
 
-An error's message often quotes what a customer has sent. The program owns the handlers and formatters, so this works on
-the records. They keep their ``exc_info`` for error trackers, and get the traceback as text, which formatters then use.
+Error messages often quote untrusted input. The application owns the handlers and formatters, so this is a filter on the
+records. They keep ``exc_info`` for error trackers, and get an escaped traceback in ``exc_text`` for formatters.
 """
 
 from __future__ import annotations
@@ -32,14 +32,17 @@ LOGGERS: Final = (
     # With ``folder=`` the coordinator writes to the program's log, too.
     *(f"cleancut.{name}" for name in "access api collector connections driver ledger refusals service".split()),  # noqa: SIM905
 )
-"""A filter does not pass from a logger to its children, so each one needs it."""
+"""Child loggers do not inherit filters, so every logger is listed."""
 _CHARS_MAX: Final = 20_000
 PLACES: Final[list[tuple[str, str]]] = []
-"""The options that lead to the data of this process's participants. If they have only one, the commands in the log name it."""
+"""The CLI option and value that locate each running participant's data.
+
+If all agree, the option is added to the ``cleancut`` commands that log messages suggest.
+"""
 
 
 def keep_logs_plain() -> None:
-    """Put the filter on all loggers that a participant's process uses. Idempotent."""
+    """Install the filter on all loggers that a participant's process uses. Idempotent."""
     for name in LOGGERS:
         logging.getLogger(name).addFilter(_escape)
 
@@ -48,32 +51,39 @@ def _escape(record: logging.LogRecord) -> bool:
     # A user's `__str__` may raise anything. That must not reach the code that logs; the handler reports it.
     with suppress(Exception):
         if not (message := record.getMessage()).isprintable():
-            record.msg, record.args = one_line(message, _CHARS_MAX), ()
+            record.msg = one_line(message, _CHARS_MAX)
+            record.args = ()
         if "`cleancut " in message and len({*PLACES}) == 1:
-            record.msg, record.args = one_line(with_place(message, PLACES[0]), _CHARS_MAX), ()
-        if record.exc_info and (error := record.exc_info[1]) is not None and not record.exc_text:
+            record.msg = one_line(with_place(message, PLACES[0]), _CHARS_MAX)
+            record.args = ()
+        error = record.exc_info[1] if record.exc_info else None
+        if error is not None and not record.exc_text:
             record.exc_text = _traceback(error)
     return True
 
 
 def _traceback(error: BaseException) -> str | None:
-    """The traceback with its messages and notes escaped; None: none of them needs that."""
-    whole = TracebackException.from_exception(error, lookup_lines=False, compact=True)
-    waiting, needed = [whole], False
-    while waiting:
-        each = waiting.pop()
-        waiting += [
-            other for other in (each.__cause__, each.__context__, *(each.exceptions or ())) if other is not None
+    """Format a traceback with its messages and notes escaped. Return None if nothing needs escaping."""
+    root = TracebackException.from_exception(error, lookup_lines=False, compact=True)
+    pending = [root]
+    needs_escaping = False
+    while pending:
+        current = pending.pop()
+        pending += [
+            other
+            for other in (current.__cause__, current.__context__, *(current.exceptions or ()))
+            if other is not None
         ]
-        notes = getattr(each, "__notes__", None)
+        notes = getattr(current, "__notes__", None)
         if isinstance(notes, list) and not all(str(note).isprintable() for note in notes):
-            each.__notes__, needed = [one_line(str(note), _CHARS_MAX) for note in notes], True
-        lines = [line.removesuffix("\n") for line in each.format_exception_only()]
+            current.__notes__ = [one_line(str(note), _CHARS_MAX) for note in notes]
+            needs_escaping = True
+        lines = [line.removesuffix("\n") for line in current.format_exception_only()]
         if not all(line.isprintable() for line in lines):
-            needed = True
+            needs_escaping = True
 
             def escaped(*_: object, lines: list[str] = lines, **__: Any) -> Iterator[str]:  # noqa: ANN401 - as Python's
                 return (f"{one_line(line, _CHARS_MAX)}\n" for line in lines)
 
-            each.format_exception_only = escaped  # type: ignore[method-assign, assignment]
-    return "".join(whole.format()).removesuffix("\n") if needed else None
+            current.format_exception_only = escaped  # type: ignore[method-assign, assignment]
+    return "".join(root.format()).removesuffix("\n") if needs_escaping else None

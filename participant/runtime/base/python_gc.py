@@ -1,7 +1,7 @@
-"""Switches the garbage collector off while many lasting objects are made. It would look through all of them again and again.
+"""Disables Python's garbage collector while many long-lived objects are allocated.
 
-With the collector on, decoding 500 MB takes twice as long. The process has only one, so it stays off as long as anybody
-here wants it off. It is switched on again only if it was on before.
+The collector would scan them repeatedly, which doubles the time to decode 500 MB. It is process-wide, so it stays off
+until the last caller is done, and is re-enabled only if it was enabled before.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""Bytes that a process keeps on its disk in place of its memory.
+"""A spill file: append-only bytes that are kept on disk to save memory.
 
-They are in a file without a name, which ends with the process. So it is never synced, and nothing is ever recovered from it.
+The file is anonymous and disappears with the process, so it is never synced or recovered.
 """
 
 from __future__ import annotations
@@ -20,16 +20,16 @@ if TYPE_CHECKING:
 log = logging.getLogger("cleancut.participant")
 
 _BUFFER_BYTES: Final = 64 * KIB
-"""Fewer bytes are not worth a file."""
+"""Data is buffered in memory up to this size before it is written."""
 _BLOCK_BYTES: Final = 16
 
 
 class ScratchFile:
-    """Bytes that are appended, and then read. What the disk does not take stays in memory.
+    """An append-only byte buffer backed by a temporary file. Data that cannot be written stays in memory.
 
     Args:
-        folder: Where the file is; None: in the system's folder for temporary files.
-        encrypted: The disk gets no plain bytes.
+        folder: The file's directory, or None for the system's temporary directory.
+        encrypted: Encrypt the data on disk.
     """
 
     def __init__(self, folder: Path | None = None, *, encrypted: bool = False) -> None:
@@ -51,14 +51,15 @@ class ScratchFile:
             self._write()
         except OSError as error:
             if self._write_at == _BUFFER_BYTES:
-                log.warning("records of sleeping agents stay in memory, since %s takes none: %s", self._where(), error)
+                log.warning("records of sleeping agents stay in memory; cannot write to %s: %s", self._where(), error)
             self._write_at *= 2
         else:
             self._write_at = _BUFFER_BYTES
 
     def read(self, start: int, end: int) -> bytes:
-        """The bytes from one offset up to another. Raises `StoreError`."""
-        written, data = self._written, b""
+        """Read the byte range ``[start, end)``. Raises `StoreError`."""
+        written = self._written
+        data = b""
         if start < written:
             assert self._descriptor is not None
             try:

@@ -1,6 +1,6 @@
-"""SIGTERM and SIGINT: the participants of this process leave in order. A second signal ends the process at once.
+"""Shuts down this process's participants gracefully on SIGTERM or SIGINT. A second signal exits immediately.
 
-The handlers are Python's own and not the event loop's, so that the second signal also works while a handler blocks the loop.
+Handlers are installed with `signal.signal`, not on the event loop, so the second signal works on a blocked loop too.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _SLOW_SECONDS: Final = 5.0
 
 
 class Signals:
-    """The signals of this process. Only its main thread gets them."""
+    """Process-wide signal handling. Only participants on the main thread take part."""
 
     def __init__(self) -> None:
         self._masks = threading.local()
@@ -39,14 +39,14 @@ class Signals:
     def _forget(self) -> None:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._ends: dict[object, Callable[[], Awaitable[None]]] = {}
-        """Started participant -> what makes it leave and stop."""
+        """Started participant -> its graceful shutdown function."""
         self._runs: dict[object, asyncio.Event] = {}
-        """Participant in `Participant.run` -> what tells it to leave."""
+        """Participant in `Participant.run` -> the event that requests its shutdown."""
         self._first_at: float | None = None
         self._exit: asyncio.Task[None] | None = None
 
     def started(self, participant: object, end: Callable[[], Awaitable[None]]) -> None:
-        """If SIGTERM would kill the process, let it call `end` first."""
+        """Register a participant. If SIGTERM has its default handler, it now calls `end` before the process exits."""
         if threading.current_thread() is threading.main_thread():
             self._ends[participant] = end
             self._loop = asyncio.get_running_loop()
@@ -54,7 +54,7 @@ class Signals:
                 self._take(signal.SIGTERM)
 
     async def stops(self, participant: object) -> None:
-        """The program is done with a participant. If SIGTERM makes that one leave, this waits for the end of the process."""
+        """Unregister a participant. If SIGTERM is already shutting it down, wait for that to finish."""
         if participant not in self._ends:
             return
         try:
@@ -66,7 +66,7 @@ class Signals:
 
     @contextmanager
     def caught(self, participant: object) -> Iterator[asyncio.Event]:
-        """Meanwhile both signals set an event, and the process does not end because of this participant."""
+        """Within this block, SIGTERM and SIGINT set the yielded event instead of terminating the process."""
         stop = asyncio.Event()
         if threading.current_thread() is not threading.main_thread():
             yield stop
@@ -90,6 +90,7 @@ class Signals:
         return self._before.get(signal.SIGTERM) is signal.SIG_DFL
 
     def _give_back(self) -> None:
+        """Restore the previous handlers of the signals that no participant needs any more."""
         if self._runs:
             return
         for number in list(self._before):
@@ -103,8 +104,9 @@ class Signals:
 
     def _arrived(self, number: int, _frame: object) -> None:
         if signal.getsignal(number) != self._arrived:
-            return  # the program's own handler has called the one before it: the program decides
-        now, loop = time.monotonic(), self._loop
+            return  # chained from the application's own handler, which takes precedence
+        now = time.monotonic()
+        loop = self._loop
         if self._first_at is None and loop is not None and loop.is_running():
             self._first_at = now
             loop.call_soon_threadsafe(self._leave, number)
@@ -112,9 +114,11 @@ class Signals:
             os._exit(128 + number)  # PID 1 cannot be ended by the signal itself
 
     def _leave(self, number: int) -> None:
-        log.info("%s: leaving in order", signal.Signals(number).name)
+        log.info("%s: shutting down gracefully", signal.Signals(number).name)
         asyncio.get_running_loop().call_later(_SLOW_SECONDS, self._tell_slow)
-        if self._runs and not (number == signal.SIGTERM and self._would_kill and self._ends.keys() - self._runs.keys()):
+        # A participant outside `Participant.run` has no stop event, so SIGTERM must still end the process.
+        must_exit = number == signal.SIGTERM and self._would_kill and self._ends.keys() - self._runs.keys()
+        if self._runs and not must_exit:
             for stop in self._runs.values():
                 stop.set()
         else:
@@ -122,18 +126,18 @@ class Signals:
 
     def _tell_slow(self) -> None:
         if self._first_at is not None:
-            log.warning("still leaving, which needs running steps to finish and an epoch; a second signal ends at once")
+            log.warning("shutdown is waiting for running steps and a final epoch; a second signal exits immediately")
 
     async def _end_process(self) -> None:
         outcomes = await asyncio.gather(*(end() for end in self._ends.values()), return_exceptions=True)
-        problems = "; ".join(str(each) or repr(each) for each in outcomes if each is not None)
+        problems = "; ".join(str(error) or repr(error) for error in outcomes if error is not None)
         # `asyncio.run` then cancels the program's tasks, so their ``finally`` blocks run.
         asyncio.get_running_loop().call_soon(sys.exit, problems or 0)
 
     # --- forks --------------------------------------------------------------------------------------------------------
 
     def _block(self) -> None:
-        """A signal for the child waits until the child has its own handlers."""
+        """Block signals across a fork, until the child has reset its handlers."""
         self._masks.before = None if self._loop is None else signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
 
     def _unblock(self) -> None:
@@ -142,8 +146,8 @@ class Signals:
 
     def _forked(self) -> None:
         if self._loop is not None:
-            # A child that calls `sys.exit` in a handler comes out in `asyncio.run`. That would run and close the loop, whose
-            # selector is the parent's too.
+            # `sys.exit` in a forked child unwinds into `asyncio.run`. That would run and close the loop, whose selector
+            # is shared with the parent.
             for name in ("run_forever", "run_until_complete", "close"):
                 with suppress(AttributeError):  # a loop that is written in C takes no attributes
                     setattr(self._loop, name, _end_child)

@@ -1,7 +1,7 @@
-"""Keeps a driver's background tasks, ends them together, and reports their errors.
+"""Tracks background tasks, cancels them together, and reports their errors.
 
-`asyncio.TaskGroup` needs one scope that awaits it. A driver has none: it begins with `start` and ends with `close`, and
-its tasks come and go in between.
+`asyncio.TaskGroup` needs an enclosing scope. A driver has none: it spawns tasks at any time between `start` and
+`close`.
 """
 
 from __future__ import annotations
@@ -19,8 +19,10 @@ log = logging.getLogger("cleancut.participant.tasks")
 
 CANCEL_SECONDS: Final = 2.0
 CANCELLATIONS_MAX: Final = 5
-"""A task is cancelled so many times, for ten seconds in all. That is enough for a handler to clean up over the
-network."""
+"""How often a task is cancelled before it is abandoned.
+
+Ten seconds in total let a handler clean up over the network.
+"""
 
 
 class TaskSet:
@@ -39,7 +41,7 @@ class TaskSet:
         self._tasks: dict[asyncio.Task[Any], None] = {}
 
     def spawn(self, work: Coroutine[Any, Any, Any], *, name: str, context: Context | None = None) -> asyncio.Task[Any]:
-        """Run `work` until it ends or `close` cancels it. It runs in the given context, or in a copy of the current one."""
+        """Run `work` as a task, in `context` or a copy of the current context, until it ends or `close` cancels it."""
         task = asyncio.get_running_loop().create_task(work, name=name, context=context)
         self._tasks[task] = None
         task.add_done_callback(self._ended)
@@ -62,7 +64,7 @@ class TaskSet:
             if tasks:
                 names = ", ".join(sorted({task.get_name() for task in tasks}))
                 level = logging.WARNING if attempt + 1 < CANCELLATIONS_MAX else logging.ERROR
-                log.log(level, "%d tasks do not end though they were cancelled: %s", len(tasks), names)
+                log.log(level, "%d tasks are still running after cancellation: %s", len(tasks), names)
 
     def __len__(self) -> int:
         return len(self._tasks)

@@ -1,4 +1,4 @@
-"""Threads for blocking work, above all on the store, which may hang as long as its disk or server is gone.
+"""Threads for blocking work, mainly store I/O, which can hang for as long as a disk or server is unavailable.
 
 The standard library's pools wait for their threads when the event loop closes and when the interpreter ends. So a
 participant that is fenced while its store hangs would never end, and no supervisor could start the next one. The
@@ -30,19 +30,19 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 THREADS_MAX: Final = 64
-"""Threads for all participants of a process. Each puts two objects at once in an epoch, and some threads may hang."""
+"""Shared by all participants of a process. Each uploads two objects at a time, and some threads may hang."""
 _own: Final = threading.local()
 
 
 class DaemonThreads(Executor):
-    """A pool of daemon threads. Nobody has to wait for it at the end."""
+    """A pool of daemon threads, which do not delay process exit."""
 
     def __init__(self, count: int | None, name: str) -> None:
-        """Make a pool without threads.
+        """Create an empty pool.
 
         Args:
-            count: The highest number of threads. One is started when there is work and none is idle, and it stays.
-                None: the callers limit their work themselves.
+            count: The maximum number of threads, or None if callers limit concurrency themselves. Threads start on
+                demand and never exit.
             name: Name of the threads.
         """
         self._limited = count is not None
@@ -73,17 +73,17 @@ class DaemonThreads(Executor):
 
     @staticmethod
     def not_counted() -> AbstractContextManager[None]:
-        """If this thread is of such a pool, the pool may have one more meanwhile. It may be waiting for other work of it."""
+        """Exempt the calling thread from its pool's limit, since it may be waiting for work queued in that pool."""
         pool: DaemonThreads | None = getattr(_own, "pool", None)
         return contextlib.nullcontext() if pool is None else pool.one_more()
 
     @contextlib.contextmanager
     def one_more(self) -> Iterator[None]:
-        """Allow one more thread meanwhile."""
+        """Raise the thread limit by one within the block."""
         with self._lock:
             self._count += 1
             while self._idle.acquire(blocking=False):
-                pass  # it also counts threads that have found more work at once
+                pass  # the idle count is stale: it includes threads that already took more work
             if not self._work.empty():
                 self._start()
         try:
@@ -100,7 +100,7 @@ class DaemonThreads(Executor):
             if future.set_running_or_notify_cancel():
                 try:
                     result = work()
-                except BaseException as error:  # noqa: BLE001 - it is given to whoever waits
+                except BaseException as error:  # noqa: BLE001 - passed to the future
                     future.set_exception(error)
                 else:
                     future.set_result(result)
@@ -110,10 +110,10 @@ class DaemonThreads(Executor):
 
 
 class SerialThread(Executor):
-    """One thread for `loop.run_in_executor`, which does its work in order.
+    """A single-thread FIFO executor for `loop.run_in_executor`.
 
-    A log hands each batch to its thread. A pool would make a future with a lock for that, and chain it to one of the
-    loop, which takes more CPU than the batch itself. This makes the loop's future alone.
+    The log submits every batch to it. A standard pool creates a concurrent future and chains it to an asyncio future,
+    which costs more CPU than the batch itself. This executor creates only the asyncio future.
     """
 
     def __init__(self, name: str) -> None:
@@ -143,50 +143,52 @@ class SerialThread(Executor):
 
 
 class PromptThread(SerialThread):
-    """A `SerialThread` with a quicker way back to its loop, for work that a caller waits for.
+    """A `SerialThread` that delivers results to the event loop with lower latency.
 
-    The loop's own way is a socket, two reads and an exception, and a future's callback waits for another round. Together
-    that is a tenth of a call. This has an eventfd, where the system has those, and calls back at once.
+    ``call_soon_threadsafe`` costs a socket write, two reads and an exception, and a future's callback waits one more
+    loop iteration. That adds up to a tenth of a call's latency. This class uses an eventfd where available, and invokes
+    the callback directly.
     """
 
     def __init__(self, name: str) -> None:
         super().__init__(name)
         self._bell: _Bell | None = None
 
-    def run(self, work: Callable[[], T], then: Callable[[asyncio.Future[T]], None]) -> None:
-        """Run `work`, and call `then` on the loop with its outcome."""
+    def run(self, work: Callable[[], T], callback: Callable[[asyncio.Future[T]], None]) -> None:
+        """Run `work` in the thread, then invoke the callback on the loop with the completed future."""
         loop = asyncio.get_running_loop()
         if self._bell is None or self._bell.loop is not loop:
-            # A simulated loop uses no real thread. A real one gets its bell here.
+            # A simulated loop runs this without a thread. On a real loop, `submit` creates the eventfd.
             future = loop.run_in_executor(self, work)
         else:
-            self._work.put((future := loop.create_future(), work, (), self._bell.ring))
+            future = loop.create_future()
+            self._work.put((future, work, (), self._bell.ring))
         if self._bell is not None and self._bell.loop is loop:
-            self._bell.then[future] = then
+            self._bell.then[future] = callback
         else:
-            future.add_done_callback(then)
+            future.add_done_callback(callback)
 
     def _way_to(self, loop: asyncio.AbstractEventLoop) -> Callable[..., object]:
         if self._bell is None and hasattr(os, "eventfd"):
-            with contextlib.suppress(OSError, NotImplementedError):  # no descriptor is left, or the loop watches none
+            with contextlib.suppress(OSError, NotImplementedError):  # out of descriptors, or no `add_reader`
                 self._bell = _Bell(loop, self)
         return self._bell.ring if self._bell is not None and self._bell.loop is loop else loop.call_soon_threadsafe
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:  # noqa: FBT001, FBT002 - as its base
-        """End the thread. Call this on the loop, after the last outcome has come."""
+        """Stop the thread. Call this on the loop, after the last result has been delivered."""
         super().shutdown(wait)
-        if (bell := self._bell) is not None:
+        if (waker := self._bell) is not None:
             self._bell = None
-            bell.remove()
+            waker.remove()
 
 
 class _Bell:
-    """Lets a thread call functions on a loop. Its descriptor is closed when neither of them can use it any more."""
+    """Schedules calls on a loop from another thread through an eventfd, which is closed on garbage collection."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, owner: object) -> None:
         self.loop = loop
         self.then: dict[asyncio.Future[Any], Callable[[asyncio.Future[Any]], None]] = {}
-        """What to call as soon as one of the functions has ended a future."""
+        """Callbacks to invoke as soon as their future is done."""
         self._calls: deque[tuple[Any, ...]] = deque()
         self._descriptor = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         weakref.finalize(self, os.close, self._descriptor).atexit = False
@@ -195,12 +197,12 @@ class _Bell:
         self._orphaned.atexit = False
 
     def remove(self) -> None:
-        """Let the loop forget this."""
+        """Unregister the eventfd from the loop."""
         self._orphaned.detach()
         self.loop.remove_reader(self._descriptor)
 
     def ring(self, *call: object) -> None:
-        """As ``call_soon_threadsafe``."""
+        """Schedule a function with its arguments, like ``call_soon_threadsafe``."""
         self._calls.append(call)
         os.eventfd_write(self._descriptor, 1)
 
@@ -209,14 +211,14 @@ class _Bell:
         while self._calls:
             function, *arguments = self._calls.popleft()
             function(*arguments)
-        for future in [each for each in self.then if each.done()]:
+        for future in [pending for pending in self.then if pending.done()]:
             self.then.pop(future)(future)
 
 
 def _serve(work: SimpleQueue[_Work | None]) -> None:
     while (item := work.get()) is not None:
         _do(*item)
-        del item  # it holds the log, which must be free to go
+        del item  # would keep the log alive while this thread is idle
 
 
 def _do(
@@ -227,20 +229,22 @@ def _do(
 ) -> None:
     if future.cancelled():
         return
-    end: Callable[[Any], None]
+    complete: Callable[[Any], None]
     try:
-        end, outcome = future.set_result, function(*arguments)
-    except BaseException as error:  # noqa: BLE001 - it is given to whoever waits
-        end, outcome = future.set_exception, error
+        complete = future.set_result
+        outcome = function(*arguments)
+    except BaseException as error:  # noqa: BLE001 - passed to the future
+        complete = future.set_exception
+        outcome = error
     try:  # noqa: SIM105 - `suppress` makes three calls, while a caller waits for its sync
-        to_loop(_end_if_awaited, future, end, outcome)
+        to_loop(_end_if_awaited, future, complete, outcome)
     except RuntimeError:
         pass  # the loop is closed, so nobody waits
 
 
-def _end_if_awaited(future: asyncio.Future[Any], end: Callable[[Any], None], outcome: object) -> None:
+def _end_if_awaited(future: asyncio.Future[Any], complete: Callable[[Any], None], outcome: object) -> None:
     if not future.done():
-        end(outcome)
+        complete(outcome)
 
 
 _threads: Final = DaemonThreads(THREADS_MAX, "participant-store")
@@ -248,5 +252,5 @@ os.register_at_fork(after_in_child=_threads.reset)
 
 
 async def in_thread(work: Callable[..., T], *args: Any) -> T:  # noqa: ANN401 - the work's own
-    """Run blocking work in a thread. If the caller is cancelled, it stops waiting, but the work goes on."""
+    """Run blocking work in a thread. If the caller is cancelled, it stops waiting, but the work continues."""
     return await asyncio.get_running_loop().run_in_executor(_threads, partial(work, *args))

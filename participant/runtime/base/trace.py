@@ -1,4 +1,4 @@
-"""Where the running code is in a trace of OpenTelemetry, and the headers that an input gets from that."""
+"""Propagates the current OpenTelemetry trace context in message headers."""
 
 from __future__ import annotations
 
@@ -12,15 +12,18 @@ if TYPE_CHECKING:
 
 
 def current_trace() -> dict[str, str]:
-    """The current span of OpenTelemetry as headers. A program that has not imported it has no span, and pays nothing."""
+    """Return the current span as W3C trace headers. Never imports OpenTelemetry itself."""
     current_span = getattr(sys.modules.get("opentelemetry.trace"), "get_current_span", None)
-    if current_span is None or not (span := current_span().get_span_context()).is_valid:
+    if current_span is None:
+        return {}
+    span = current_span().get_span_context()
+    if not span.is_valid:
         return {}
     return trace_of(f"00-{span.trace_id:032x}-{span.span_id:016x}-{span.trace_flags:02x}", span.trace_state.to_header())
 
 
 def input_headers(given: Mapping[str, str] | None, labels: Mapping[str, str] | None = None) -> Headers:
-    """Those that its sender gives, and the current span. Raises `LimitExceeded`."""
+    """Return the sender's headers and labels, plus the current span. Raises `LimitExceeded`."""
     if given is None and labels is None:
         return tuple(current_trace().items()) if "opentelemetry.trace" in sys.modules else ()
     headers = dict(checked_headers({} if given is None else given, labels))

@@ -1,14 +1,17 @@
-"""Keeps a record of each turn, and brings the records into the store.
+"""Records every turn for the history that operators inspect, and uploads the records to the store.
 
-Records wait in memory, in compressed blocks. A cut sends them off as one segment, beside the epoch's own objects, and the
-epoch waits for it before it is reported. So the store has all turns that a committed epoch has.
+Records are buffered in compressed blocks. A cut uploads them as one segment, and the epoch waits for that before it is
+reported. So the store has the history of every turn in a committed epoch.
 
-But the history is only a record, and never fails an epoch. If the store takes the epoch's objects and not the segment, the
-epoch goes on after a while, and later ones do not wait until a put has succeeded again. An alert says so meanwhile.
+The history is informational, and never fails an epoch. If the store accepts the epoch's objects but not the segment,
+the epoch proceeds after a timeout, and later epochs do not wait until an upload succeeds again. An alert reports this.
 
-With durability ``turn`` a record is also in the log, in the batch of its turn. It goes to the store only once that is
-durable, and a process that continues from the log takes it up again. With ``epoch`` a crash loses the records that wait,
-and the rollback undoes their turns.
+With durability ``turn``, a record is also written to the turn log, in its turn's batch. It is uploaded only once that
+is durable, and is recovered with the log. With ``epoch``, a crash loses the buffered records, and the rollback undoes
+their turns.
+
+A *task* is all turns caused by one input, their *origin*. A *note* is a provisional record of an unfinished turn. A
+*tombstone* hides the records of a deleted agent.
 """
 
 from __future__ import annotations
@@ -71,19 +74,19 @@ if TYPE_CHECKING:
 log = logging.getLogger("cleancut.participant.history")
 
 SEGMENT_BYTES = 4 * MIB
-"""So many bytes of blocks do not wait for a cut. Nobody need merge a segment of this size."""
+"""A buffer of this size is uploaded without waiting for a cut. Such a segment needs no merging."""
 WAITING_BYTES_MAX = 64 * MIB
-"""While the store fails, the oldest records beyond this are dropped. The agents must not stand still for their history."""
+"""While the store is failing, the oldest records beyond this size are dropped rather than blocking the agents."""
 FIRST_WAIT_NS = 15_000_000_000
-"""Records wait so long for a cut. The wait doubles until one comes, since segments are merged only after epochs."""
+"""How long records wait for a cut. The wait doubles until one comes, since segments merge only after epochs."""
 PUT_SECONDS = 10.0
-"""A put without an answer is made again after so long. The time doubles, since each such put may hold a thread for ever."""
+"""The initial upload timeout. It doubles on each expiry, since every hung upload may hold a thread forever."""
 _CLOSE_SECONDS: Final = 5.0
 _LIST_SECONDS: Final = 3.0
 _ALERT_NS: Final = 86_400 * 10**9
 _TOMBSTONES_TOLD_MAX: Final = 1_000
 _LISTED_AT_ONCE: Final = 20_000
-"""Agents that a list of tasks looks at before it lets turns run. A busy event loop takes long to come back."""
+"""Agents scanned for a task listing between yields. Large, because each yield to a busy loop is slow."""
 _SECOND: Final = 1_000_000_000
 _threads: Final = DaemonThreads(THREADS_MAX, "participant-history")
 """Puts that hang must not use up the threads that epochs need."""
@@ -91,7 +94,7 @@ os.register_at_fork(after_in_child=_threads.reset)
 
 
 class _Waiting:
-    """Records of one sort that the store does not have."""
+    """A buffer of turn records or tombstones that have not been uploaded."""
 
     def __init__(self, prefix: str) -> None:
         self.prefix = prefix
@@ -99,7 +102,7 @@ class _Waiting:
         self.open = OpenBlock()
         self.bytes = 0
         self.gone = 0
-        """How many blocks there were before these."""
+        """The number of earlier blocks that were uploaded or dropped."""
 
     def seal(self) -> int:
         """Close the open block. Returns the count of all blocks so far."""
@@ -110,35 +113,35 @@ class _Waiting:
         return self.gone + len(self.blocks)
 
     def drop(self, through: int) -> None:
-        """Let go of all blocks up to this count."""
+        """Discard all blocks up to this count."""
         count = max(0, through - self.gone)
-        self.bytes -= sum(len(each.data) for each in self.blocks[:count])
+        self.bytes -= sum(len(block.data) for block in self.blocks[:count])
         self.gone += count
         del self.blocks[:count]
 
     def all(self) -> list[Block]:
-        """With the open one, which stays open."""
+        """Return all buffered blocks, including a copy of the open one."""
         return [*self.blocks, self.open.sealed()] if self.open.records else [*self.blocks]
 
 
 def _needs_a_person(host: AgentHost, message: Envelope) -> bool:
     if host.parked is not None and host.parked.message.id == message.id:
         return True
-    return any(each.message_id == message.turn_id for each in host.questions.values())
+    return any(question.message_id == message.turn_id for question in host.questions.values())
 
 
 def _running_at(host: AgentHost) -> Iterator[Envelope]:
-    """The messages of tasks that an agent has not handled, and that wait for no person."""
-    messages = (each for each, _ in host.unhandled() if each.version and each.origin)
-    return (each for each in messages if not _needs_a_person(host, each))
+    """Iterate over an agent's unhandled task messages that are not waiting for a person."""
+    messages = (message for message, _ in host.unhandled() if message.version and message.origin)
+    return (message for message in messages if not _needs_a_person(host, message))
 
 
 class Recorder(Part):
     """The history of one participant.
 
     Args:
-        core: The driver's.
-        store: The cluster's.
+        core: The shared runtime dependencies.
+        store: The cluster's object store.
         turn_log: Set with durability ``turn``.
         troubled: Returns the agents whose turns run or wait.
     """
@@ -148,50 +151,52 @@ class Recorder(Part):
     ) -> None:
         self._core = core
         self.asleep: Callable[[str], Awaitable[list[AgentHost]]] | None = None
-        """See `SleepingTurns.copies`; the driver sets it."""
+        """Loads copies of a task's sleeping agents. Set by the driver."""
         self._now = core.clock.now
         self._store = store
         self._turn_log = turn_log
         self._troubled = troubled
         self.on = False
         """Whether the cluster keeps a history."""
-        self._turns, self._tombstones = _Waiting(TURNS), _Waiting(TOMBSTONES)
+        self._turns = _Waiting(TURNS)
+        self._tombstones = _Waiting(TOMBSTONES)
         self._redactors: dict[type, Callable[[Turn], Turn] | None] = {}
         self._answered: dict[str, dict[bytes, int]] = {}
         """Agent -> when each call of its running turn got its answer."""
         self._mishaps: dict[str, dict[Position, Step]] = {}
-        """By agent, from `closing` until the record is made."""
+        """Each agent's failed and abandoned calls, from `closing` until the turn's record is built."""
         self._listed: dict[bytes, int] = {}
-        """Turn -> when a list of tasks first saw it. So it keeps its place from page to page."""
+        """Turn -> when a task listing first saw it, which keeps pagination stable."""
         self._incarnation = self._after = self._number = self._ended = 0
-        self._offset, self._offset_until = 0, -1
-        """The time of day less the driver's time, and for how long that is taken to hold."""
+        self._offset = 0
+        self._offset_until = -1
+        """`_offset` caches wall time minus driver time, and is valid until this instant."""
         self._links: Links = {}
         self._running = self._stopped = False
         self._cuts: dict[int, tuple[int, int]] = {}
         """Open epoch -> the counts of blocks before its cut, of turns and of tombstones."""
         self._due = self._owed = (0, 0)
-        """The counts that the writer is to reach, and those of the newest committed epoch."""
+        """The block counts to upload (`_due`), and those that the newest committed epoch covers (`_owed`)."""
         self._writer: asyncio.Task[None] | None = None
         self._progress = asyncio.Event()
         self._failure = ""
-        """Why the last put has failed; "": it has not."""
+        """The error of the last upload, or "" if it succeeded."""
         self._gave_up = False
-        """An epoch has waited in vain, and no put has succeeded since."""
+        """Whether an epoch has timed out waiting, and no upload has succeeded since."""
         self._lost = "", 0
-        """The newest loss of records, and until when it is an alert."""
+        """A description of the latest loss of records, and when its alert expires."""
         self._timer: Cancellable | None = None
         self._wait_ns = FIRST_WAIT_NS
         self._counts = dict.fromkeys(("history_segments", "history_bytes", "history_dropped_bytes"), 0)
 
     def switch(self, *, on: bool) -> None:
-        """The leader has said whether the cluster keeps a history."""
+        """Turn recording on or off, as the leader directs."""
         if on != self.on:
             self.on = on
             self.added(self._core.roster.hosts)
             for host in self._troubled() if on and self._running else ():
                 if host.history is not None and host.mailbox and _needs_a_person(host, host.mailbox[0][0]):
-                    self.waits(host, next((each.question for each in host.questions.values()), b""))
+                    self.waits(host, next((question.question for question in host.questions.values()), b""))
 
     def added(self, hosts: Sequence[AgentHost]) -> None:
         for host in hosts:
@@ -201,33 +206,37 @@ class Recorder(Part):
                 self._redactors[cls] = redactor_of(cls)
 
     def removed(self, hosts: Sequence[AgentHost]) -> None:
-        """See `Part`. A turn whose agent is forgotten meanwhile gets no record."""
+        """Drop pending failure records. A turn whose agent is deleted meanwhile is not recorded."""
         for host in hosts if self._mishaps else ():
             self._mishaps.pop(host.id, None)
 
     def entered(self, effect: EnterTopology) -> None:
         if not effect.first:
             return
-        machine, turn_log = self._core.machine, self._turn_log
-        self._incarnation, self._after, self._running = machine.incarnation, machine.newest_epoch, True
+        machine = self._core.machine
+        turn_log = self._turn_log
+        self._incarnation = machine.incarnation
+        self._after = machine.newest_epoch
+        self._running = True
         self._links |= {} if machine.ancestry is None else machine.ancestry.links()
         if turn_log is not None and turn_log.history is not None:
-            (identity, records), turn_log.history = turn_log.history, None
+            (identity, records) = turn_log.history
+            turn_log.history = None
             for record in records if self.on and identity == self._core.minted_identity() else ():
                 turn = decode_turn(record)
                 self._number = max(self._number, turn.number)
                 self._keep(turn, record)
 
-    # --- as things happen ---------------------------------------------------------------------------------------------
+    # --- recording ----------------------------------------------------------------------------------------------------
 
     def closing(self, host: AgentHost, run: TurnRun) -> None:
-        if found := run.mishaps(over=True):
-            self._mishaps[host.id] = found
+        if failures := run.mishaps(over=True):
+            self._mishaps[host.id] = failures
 
     def turn_committed(self, host: AgentHost, done: RunningTurn, result: TurnResult) -> None:
-        """A turn has just committed."""
+        """Record a turn that has just committed."""
         now = self._now()
-        # Turns without a task run one after the other, and the scheduler looks at the clock only for the first.
+        # Inline turns run back to back, and the scheduler reads the clock only for the first.
         took = now - (done.began if done.task is not None or done.began > self._ended else self._ended)
         turn = Turn(
             self._next(now), took, self._incarnation, self._after, done.envelope, COMMITTED, "", done.context.attempt
@@ -235,11 +244,11 @@ class Recorder(Part):
         if self._turn_log is not None:
             turn.fields = [change[0] for change in result.changes]
         if result.sends:
-            turn.sends = [each[0] for each in result.sends]
+            turn.sends = [delivery[0] for delivery in result.sends]
         if result.steps or self._mishaps:
             turn.steps = self._steps(result.steps, self._mishaps.pop(host.id, {}), self._answered.pop(host.id, {}))
         if result.timers:
-            turn.timers = [each[:2] for each in result.timers]
+            turn.timers = [timer[:2] for timer in result.timers]
         if result.outputs:
             turn.outputs = list(result.outputs)
         self._add(host, turn)
@@ -253,12 +262,12 @@ class Recorder(Part):
         attempt: int,
         steps: Collection[FinishedStep],
     ) -> None:
-        """A message has had its last attempt, and no turn has committed."""
+        """Record a message that has ended without a commit."""
         turn = Turn(self._next(self._now()), 0, self._incarnation, self._after, message, outcome, reason, attempt)
         if outcome == CANCELLED:
-            turn.by = next((each.shown for each in steps if each.kind == CANCEL), "")
-        mishaps = self._mishaps.pop(host.id, None) or mishaps_in(steps)
-        turn.steps = self._steps(steps, mishaps, self._answered.pop(host.id, {}))
+            turn.by = next((step.shown for step in steps if step.kind == CANCEL), "")
+        failures = self._mishaps.pop(host.id, None) or mishaps_in(steps)
+        turn.steps = self._steps(steps, failures, self._answered.pop(host.id, {}))
         self._add(host, turn)
 
     def decided(self, host: AgentHost, message: Envelope, outcome: str, by: str, reason: str = "") -> None:
@@ -284,14 +293,14 @@ class Recorder(Part):
         return note_of(Turn(number, 0, self._incarnation, self._after, message, outcome, "", 1), outcome, number, [])
 
     def answers(self, host: AgentHost, signals: Iterable[Delivery]) -> None:
-        """An agent whose turn runs has taken these out of its mailbox."""
+        """Record when the replies to a running turn's calls arrived."""
         now = self._wall(self._now())
         for message, _ in signals:
             if message.type == ANSWER_TYPE and message.source != host.id:
                 self._answered.setdefault(host.id, {})[decode_answer(message.body).request] = now
 
     def forgotten(self, agent: str) -> None:
-        """An agent has ended for good. Its records are to go."""
+        """Record a tombstone for a deleted agent."""
         self._answered.pop(agent, None)
         if self.on:
             about = Envelope(b"", AgentId(agent), AgentId(agent), "", 1, b"")
@@ -299,10 +308,12 @@ class Recorder(Part):
 
     def _wall(self, now: int) -> int:
         if now > self._offset_until:
-            self._offset, self._offset_until = read_clocks().wall - now, now + _SECOND
+            self._offset = read_clocks().wall - now
+            self._offset_until = now + _SECOND
         return now + self._offset
 
     def _next(self, now: int) -> int:
+        """Return the next record number: wall-clock microseconds, made strictly increasing."""
         number = (now + self._offset if now <= self._offset_until else self._wall(now)) // 1000
         self._number = number = number if number > self._number else self._number + 1
         self._ended = now
@@ -310,17 +321,18 @@ class Recorder(Part):
 
     @staticmethod
     def _steps(
-        journal: Iterable[FinishedStep], mishaps: dict[Position, Step], answered: dict[bytes, int]
+        journal: Iterable[FinishedStep], failures: dict[Position, Step], answered: dict[bytes, int]
     ) -> list[Step]:
         steps = []
-        for entry in (each for each in journal if each.kind not in {TRAIL, CANCEL}):
-            step, mishap = step_of(entry, answered), mishaps.pop(entry.position, None)
-            if mishap is not None and step.kind == CALL and (step.state == "open" or step.state == mishap.state):
-                step = mishap  # the journal has neither the text of a rejection nor the time of an error
-            elif mishap is not None:
-                step = followed(mishap, step)
+        for entry in (record for record in journal if record.kind not in {TRAIL, CANCEL}):
+            step = step_of(entry, answered)
+            failure = failures.pop(entry.position, None)
+            if failure is not None and step.kind == CALL and (step.state == "open" or step.state == failure.state):
+                step = failure  # the journal has neither the text of a rejection nor the time of an error
+            elif failure is not None:
+                step = followed(failure, step)
             steps.append(step)
-        return [*steps, *mishaps.values()]
+        return [*steps, *failures.values()]
 
     def _encoded(self, host: AgentHost | None, turn: Turn) -> tuple[Turn, bytes]:
         if turn.reason:
@@ -358,22 +370,23 @@ class Recorder(Part):
         before = self._turns.bytes
         self._turns.drop(self._turns.gone + 1 + len(self._turns.blocks) // 8)
         self._counts["history_dropped_bytes"] += before - self._turns.bytes
-        self._lose(f"the store has taken no history for too long, so {before - self._turns.bytes} bytes of it are lost")
+        self._lose(f"history uploads have failed for too long, so {before - self._turns.bytes} bytes of it are lost")
 
-    def _lose(self, what: str) -> None:
-        log.error("%s: %s", self._core.id, what)
-        self._lost = what, self._now() + _ALERT_NS
+    def _lose(self, description: str) -> None:
+        log.error("%s: %s", self._core.id, description)
+        self._lost = description, self._now() + _ALERT_NS
 
     # --- into the store -----------------------------------------------------------------------------------------------
 
     def cut(self, epoch: int) -> None:
-        """Begin to store what came before the cut."""
-        self._after, self._wait_ns = epoch, FIRST_WAIT_NS
+        """Start uploading the records from before the cut."""
+        self._after = epoch
+        self._wait_ns = FIRST_WAIT_NS
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
         if self._failure and not self._is_behind():
-            self._stop_writer()  # its pause may be longer than the epoch waits
+            self._stop_writer()  # its backoff may be longer than the epoch waits
         self._write_soon()
         if not self._has_stored(self._due):
             self._cuts[epoch] = self._due
@@ -382,24 +395,24 @@ class Recorder(Part):
         """Wait until the store has what came before a cut, but not beyond the instant that `give_up` returns.
 
         Raises:
-            SnapshotError: The log of turns has failed.
+            SnapshotError: The turn log has failed.
         """
         through = self._cuts.get(epoch, (0, 0))
         if self._has_stored(through) or (self._gave_up and self._is_behind()):
             return
-        await self._logged()  # the time that this takes is not the store's
+        await self._logged()  # not counted against the upload timeout
         if not await self._comes(through, (give_up() - self._now()) / _SECOND):
             self._gave_up = True
 
     def committed(self, epoch: int) -> None:
-        """From here on a crash would lose the records before this epoch's cut that still wait."""
+        """Warn if the epoch has committed without its history, which a crash would now lose."""
         was_behind = self._is_behind()
         self._owed = self._cuts.pop(epoch, self._owed)
         if self._is_behind() and not was_behind:
             log.warning("%s: %s", self._core.id, self._why_behind())
 
     def dropped(self, epoch: int) -> None:
-        """The store may have hung for the whole epoch. The next one must not wait for a put that never returns."""
+        """Restart the uploader. The store may have hung, and the next epoch must not wait for that upload."""
         self._cuts.pop(epoch, None)
         if not self._is_behind():
             self._stop_writer()
@@ -407,7 +420,7 @@ class Recorder(Part):
                 self._start_writer()
 
     def halt(self) -> None:
-        """See `Part`. The turns that are undone stay in the history."""
+        """Pause for a rollback. Turns that are rolled back stay in the history."""
         self._running = False
         self._cuts.clear()
         self._answered.clear()
@@ -420,8 +433,8 @@ class Recorder(Part):
         return not self._has_stored(self._owed)
 
     def _why_behind(self) -> str:
-        why = self._failure or "the store has not answered"
-        return f"epochs commit without their history, which waits in memory and would be lost in a crash: {why}"
+        reason = self._failure or "the store has not answered"
+        return f"epochs commit without their history, which waits in memory and would be lost in a crash: {reason}"
 
     async def _logged(self) -> None:
         if self._turn_log is not None and self._running:
@@ -437,7 +450,8 @@ class Recorder(Part):
         return self._has_stored(through)
 
     def _waited(self) -> None:
-        self._timer, self._wait_ns = None, 2 * self._wait_ns
+        self._timer = None
+        self._wait_ns = 2 * self._wait_ns
         self._write_soon()
 
     def _write_soon(self) -> None:
@@ -455,22 +469,26 @@ class Recorder(Part):
             self._writer = None
 
     async def _write(self) -> None:
-        """Store all blocks that are due. No error ends this."""
-        backoff, patience = Backoff(first=0.05, most=1.0), PUT_SECONDS
+        """Upload all blocks that are due, retrying on any error."""
+        backoff = Backoff(first=0.05, most=1.0)
+        timeout = PUT_SECONDS
         while not (self._has_stored(self._due) or self._stopped):
             try:
-                await self._attempt(self._due, patience)
+                await self._attempt(self._due, timeout)
             except Exception as error:  # noqa: BLE001 - a store of the user's may raise anything
                 if isinstance(error, TimeoutError):
-                    self._failure, patience = f"the store has not answered for {patience:g} s", 2 * patience
+                    self._failure = f"the store has not answered for {timeout:g} s"
+                    timeout = 2 * timeout
                 else:
                     self._failure = describe(error)
                 await asyncio.sleep(backoff.next())
             else:
-                self._failure, self._gave_up = "", False
+                self._failure = ""
+                self._gave_up = False
 
     async def _attempt(self, through: tuple[int, int], seconds: float) -> None:
-        """Put the next segment of turns, and beside it that of tombstones."""
+        """Upload the next segment of turns and the next segment of tombstones concurrently."""
+        # The history must not show a turn that a crash could still remove from the turn log.
         await self._logged()
         async with asyncio.timeout(seconds):
             if self._tombstones.gone >= through[1]:
@@ -481,14 +499,16 @@ class Recorder(Part):
                 raise error
 
     async def _put(self, waiting: _Waiting, through: int) -> None:
-        blocks, size = [], 0
+        blocks = []
+        size = 0
         for block in waiting.blocks[: max(0, through - waiting.gone)]:
             if size < 2 * SEGMENT_BYTES:
                 blocks.append(block)
                 size += len(block.data)
         if not blocks or self._stopped:
             return
-        end, loop = waiting.gone + len(blocks), asyncio.get_running_loop()
+        end = waiting.gone + len(blocks)
+        loop = asyncio.get_running_loop()
         size = await loop.run_in_executor(_threads, self._put_now, waiting.prefix, blocks, {**self._links})
         self._counts["history_bytes"] += size
         self._counts["history_segments"] += 1
@@ -506,7 +526,7 @@ class Recorder(Part):
             self._timer.cancel()
 
     async def close(self) -> None:
-        """Store what still waits. If that fails, it is as after a crash."""
+        """Upload the remaining records. If that fails, the result is the same as after a crash."""
         self._stop_writer()
         self._due = self._turns.seal(), self._tombstones.seal()
         with suppress(Exception):
@@ -514,11 +534,11 @@ class Recorder(Part):
                 while not (self._has_stored(self._due) or self._stopped):
                     await self._attempt(self._due, _CLOSE_SECONDS)
         if self._is_behind():
-            self._lose("the participant ends before the store has taken its history, so records of turns are lost")
+            self._lose("the participant stopped before its history was uploaded, so records of turns are lost")
         self.stop()
 
     def alerts(self) -> list[Alert]:
-        """One while records of committed epochs wait, and for a day after any were lost."""
+        """Alert while records of committed epochs are not uploaded, and for a day after any were lost."""
         details = [self._lost[0]] if self._lost[0] and self._now() < self._lost[1] else []
         details += [self._why_behind()] if self._is_behind() else []
         return [Alert(kind=INCOMPLETE_HISTORY, detail="; ".join(details))] if details else []
@@ -526,80 +546,104 @@ class Recorder(Part):
     def statistics(self) -> dict[str, int]:
         return {**self._counts, "history_waiting_bytes": self._turns.bytes + self._turns.open.bytes}
 
-    # --- for people ---------------------------------------------------------------------------------------------------
+    # --- queries ------------------------------------------------------------------------------------------------------
 
-    async def unstored(self, what: ReadRecords) -> dict[str, Any]:
-        """The records that an operator asks for and the store lacks, in hex. ``cut_at``: the last number that had room."""
-        if what.tasks:
+    async def unstored(self, query: ReadRecords) -> dict[str, Any]:
+        """Return the matching records that are not uploaded yet, in hex.
+
+        If the response is truncated, ``cut_at`` is the number of the last record included.
+        """
+        if query.tasks:
             return await self._for_tasks()
-        agent, origin, before, limit = what.agent, what.origin, what.before, what.limit
+        agent = query.agent
+        origin = query.origin
+        before = query.before
+        limit = query.limit
         asleep = await self.asleep(origin) if origin and self.on and self.asleep is not None else []
         self.added(asleep)
-        blocks, tombstones = self._turns.all(), self._tombstones.all()
+        blocks = self._turns.all()
+        tombstones = self._tombstones.all()
         if not (agent or origin):
-            return {"edges": [(*edge, count) for edge, count in sum((each.edges for each in blocks), Edges()).items()]}
-        records, open_room = [], CONSULT_BYTES_MAX // 8
+            return {
+                "edges": [(*edge, count) for edge, count in sum((block.edges for block in blocks), Edges()).items()]
+            }
+        records = []
+        open_budget = CONSULT_BYTES_MAX // 8
         for record in self._unended(origin, asleep) if origin else ():
-            if (open_room := open_room - len(record)) < 0:
+            open_budget -= len(record)
+            if open_budget < 0:
                 break
             records.append(record)
-        missing = [(self._core.id, "it has more open turns of this task than are shown")] * (open_room < 0)
-        name, before, way = hash_of(agent or origin), before or 1 << 63, -1 if agent else 1
+        missing = [(self._core.id, "it has more open turns of this task than are shown")] * (open_budget < 0)
+        name_hash = hash_of(agent or origin)
+        before = before or 1 << 63
+        direction = -1 if agent else 1
 
         def wanted(turn: Turn) -> bool:
-            found = turn.message.target == agent if agent else turn.message.origin == origin
-            return found and turn.number < before and turn.outcome not in NOTES
+            matches = turn.message.target == agent if agent else turn.message.origin == origin
+            return matches and turn.number < before and turn.outcome not in NOTES
 
         def answer() -> dict[str, Any]:
-            having = (each for each in blocks[::way] if each.first < before and name in each.hashes)
-            room, cut_at = CONSULT_BYTES_MAX // 5, 0
-            for turn in islice(filter(wanted, (x for each in having for x in turns_in(each.data)[::way])), limit + 1):
+            candidates = (block for block in blocks[::direction] if block.first < before and name_hash in block.hashes)
+            budget = CONSULT_BYTES_MAX // 5
+            cut_at = 0
+            turns = (turn for block in candidates for turn in turns_in(block.data)[::direction])
+            for turn in islice(filter(wanted, turns), limit + 1):
                 records.append(encode_turn(turn))
-                if (room := room - len(records[-1])) < 0:
+                budget -= len(records[-1])
+                if budget < 0:
                     cut_at = turn.number
                     break
-            # A task may have any agent. Beyond so many, it shows forgotten ones until the next epoch.
-            graves = (x for each in tombstones if origin or name in each.hashes for x in turns_in(each.data))
-            records.extend(map(encode_turn, islice(graves, _TOMBSTONES_TOLD_MAX)))
-            return {"records": [each.hex() for each in records], "cut_at": cut_at, "missing": missing}
+            # A task can involve any agent. Beyond the limit, deleted agents stay visible until the next epoch.
+            deletions = (
+                tombstone
+                for block in tombstones
+                if origin or name_hash in block.hashes
+                for tombstone in turns_in(block.data)
+            )
+            records.extend(map(encode_turn, islice(deletions, _TOMBSTONES_TOLD_MAX)))
+            return {"records": [data.hex() for data in records], "cut_at": cut_at, "missing": missing}
 
         return await in_thread(answer)
 
     async def _for_tasks(self) -> dict[str, Any]:
         """All blocks that the store lacks, and open records for the messages that wait for no person."""
-        room, missing = CONSULT_BYTES_MAX * 2 // 5, []
-        if self._turns.bytes + self._tombstones.bytes > room // 4:
+        budget = CONSULT_BYTES_MAX * 2 // 5
+        missing = []
+        if self._turns.bytes + self._tombstones.bytes > budget // 4:
             self._write_soon()
             await self._comes(self._due, _LIST_SECONDS)
-        # In this order, a turn that ends meanwhile is in one of the two.
-        running, whole = await self._running_blocks()
-        if not whole:
+        # Read running turns before finished ones, so that a turn that ends in between is not missed.
+        running, complete = await self._running_blocks()
+        if not complete:
             missing.append(f"more than {RUNNING_LISTED_MAX:,} messages wait there; the others do not count as running")
         blocks = [*self._tombstones.all(), *self._turns.all(), *running]
-        told = [each.data.hex() for each in blocks if (room := room - len(each.data)) >= 0]
-        if len(told) < len(blocks):
+        included = [block.data.hex() for block in blocks if (budget := budget - len(block.data)) >= 0]
+        if len(included) < len(blocks):
             missing.append("its newest turns are not in the store yet, and are too many to be sent")
         if not self._running:
             missing.append("its agents do not run at the moment, so tasks that are not done may be shown as done")
-        return {"blocks": told, "missing": [(self._core.id, why) for why in missing]}
+        return {"blocks": included, "missing": [(self._core.id, reason) for reason in missing]}
 
     async def _running_blocks(self) -> tuple[list[Block], bool]:
-        """Also says whether these are all."""
+        """Return blocks of notes for the running messages, and whether the list is complete."""
         hosts = [*self._core.roster.hosts] if self._running else []
-        unrouted = (each for each, _ in self._core.machine.router.unrouted if each.version and each.origin)
-        found = [(each, "", "", 0) for each in islice(unrouted, RUNNING_LISTED_MAX + 1)]
+        unrouted = (message for message, _ in self._core.machine.router.unrouted if message.version and message.origin)
+        running = [(message, "", "", 0) for message in islice(unrouted, RUNNING_LISTED_MAX + 1)]
         for at in range(0, len(hosts), _LISTED_AT_ONCE):
             if at:
                 await asyncio.sleep(0)
             for host in hosts[at : at + _LISTED_AT_ONCE]:
-                # Most have no message, or one whose turn has left a note.
+                # Most agents have no message, or only one that already has a note.
                 if (len(host.mailbox) > bool(host.questions or host.away) or host.retries) and host.history:
-                    found += islice(self._running_with(host), RUNNING_LISTED_MAX + 1 - len(found))
-        now, before = self._next(self._now()), self._listed
+                    running += islice(self._running_with(host), RUNNING_LISTED_MAX + 1 - len(running))
+        now = self._next(self._now())
+        before = self._listed
 
         def encoded() -> tuple[list[Block], dict[bytes, int]]:
-            blocks, listed = _Waiting(TURNS), {}
-            for message, first_name, reason, took in found[:RUNNING_LISTED_MAX]:
+            blocks = _Waiting(TURNS)
+            listed = {}
+            for message, first_name, reason, took in running[:RUNNING_LISTED_MAX]:
                 number = listed[message.turn_id] = before.get(message.turn_id, now - took // 1000)
                 note = replace(self._note(message, "open", number), reason=reason, first_name=first_name)
                 if blocks.open.add(note, encode_turn(note)):
@@ -607,11 +651,12 @@ class Recorder(Part):
             return blocks.all(), listed
 
         blocks, self._listed = await in_thread(encoded)
-        return blocks, len(found) <= RUNNING_LISTED_MAX
+        return blocks, len(running) <= RUNNING_LISTED_MAX
 
     def _running_with(self, host: AgentHost) -> Iterator[tuple[Envelope, str, str, int]]:
-        """Each running message with its agent's first name, its last error, and the time for which its turn has run."""
-        failed, turn = {each.message.id: each.reason for each in host.retrying()}, host.turn
+        """Yield each running message with its agent's original name, its last error, and its turn's elapsed time."""
+        failed = {retry.message.id: retry.reason for retry in host.retrying()}
+        turn = host.turn
         for message in _running_at(host):
             if reason := failed.get(message.id, ""):
                 reason = self._encoded(host, replace(self._note(message, "open", 0), reason=reason))[0].reason
@@ -621,8 +666,10 @@ class Recorder(Part):
     def _unended(self, origin: str, asleep: Iterable[AgentHost]) -> Iterator[bytes]:
         """Records for the turns of a task that run, or wait for their agent, an attempt or a decision."""
         now = self._now()
-        for host in (each for each in (*self._core.roster.hosts, *asleep) if each.mailbox or each.retries):
-            failed = {each.message.id: each.reason for each in host.retrying()}
+        for host in (
+            candidate for candidate in (*self._core.roster.hosts, *asleep) if candidate.mailbox or candidate.retries
+        ):
+            failed = {retry.message.id: retry.reason for retry in host.retrying()}
             for message, _ in host.unhandled():
                 if message.origin != origin or not message.version or host.history is None:
                     continue
@@ -631,17 +678,30 @@ class Recorder(Part):
                 reason = parked.reason if parked is not None else failed.get(message.id, "")
                 took = now - host.turn.began if running and host.turn is not None else 0
                 turn = Turn(self._next(now), took, self._incarnation, self._after, message, "open", reason, 0)
-                turn.attempt, turn.parked = message.attempts + 1, parked is not None
+                turn.attempt = message.attempts + 1
+                turn.parked = parked is not None
                 journal = host.journals.get(message.turn_id, {}).values()
                 run = host.turn.context.run if running and host.turn is not None else None
-                mishaps = mishaps_in(journal) if run is None else run.mishaps(over=False)
-                mishaps = {of: each for of, each in mishaps.items() if (each.kind, each.state) != ("question", "open")}
-                turn.steps = self._steps(journal, mishaps, self._answered.get(host.id, {}))
+                failures = mishaps_in(journal) if run is None else run.mishaps(over=False)
+                failures = {
+                    position: step
+                    for position, step in failures.items()
+                    if (step.kind, step.state) != ("question", "open")
+                }
+                turn.steps = self._steps(journal, failures, self._answered.get(host.id, {}))
                 turn.steps += [
                     Step(
-                        "question", "", each.ordinal, "open", self._wall(now) - now + each.at, 0, "", each.question, ""
+                        "question",
+                        "",
+                        question.ordinal,
+                        "open",
+                        self._wall(now) - now + question.at,
+                        0,
+                        "",
+                        question.question,
+                        "",
                     )
-                    for each in host.questions.values()
-                    if each.message_id == message.turn_id
+                    for question in host.questions.values()
+                    if question.message_id == message.turn_id
                 ]
                 yield self._encoded(host, turn)[1]

@@ -1,6 +1,10 @@
-"""Drives `participant.machine.outbox`: keeps outputs with their agents, and delivers batches to the sinks.
+"""Delivers agents' outputs to sinks once they can no longer be rolled back.
 
-`TokenExpiry` tells sinks which of their tokens an epoch has settled (`participant.sinks.expiry`). If that fails, the tokens only stay.
+This is the I/O side of the `participant.machine.outbox` state machine. Undelivered outputs are kept with their agents,
+so snapshots include them.
+
+Sinks deduplicate by each output's *token*. `TokenExpiry` tells them which tokens they can eventually delete
+(`participant.sinks.expiry`). If that fails, the tokens are merely kept.
 """
 
 from __future__ import annotations
@@ -64,19 +68,19 @@ log = logging.getLogger("cleancut.participant.outputs")
 _DOUBT_ALERT_NS: Final = 86_400 * 10**9
 
 _WAITING_MAX: Final = 1_000_000
-"""Tokens in memory, some 90 MB. Further ones stay in their sinks for good."""
+"""The maximum number of tokens tracked for expiry, about 90 MB. Further tokens stay in their sinks permanently."""
 _LAST_SECONDS: Final = 1.0
 
 
 class DeliveryListener(Protocol):
-    """Learns what becomes of outputs. Called on the event loop; must not block."""
+    """Notified of delivery events. Called on the event loop; must not block."""
 
     def epoch_wanted(self, reason: str) -> None:
-        """Many outputs wait for an epoch, so one is wanted."""
+        """Request an epoch, because outputs are waiting for one."""
         ...
 
     def output_refused(self, output: Output, reason: str) -> None:
-        """A sink has refused this output for good. The output was put aside."""
+        """A sink has permanently refused this output, which will not be retried."""
         ...
 
     def output_diverged(self, output: Output) -> None:
@@ -84,11 +88,11 @@ class DeliveryListener(Protocol):
         ...
 
     def sink_failing(self, sink: str, reason: str) -> None:
-        """A sink does not take outputs now. It is tried again."""
+        """A delivery to a sink has failed, and will be retried."""
         ...
 
     def sink_fenced(self, reason: str) -> None:
-        """A sink says that this process is a zombie."""
+        """A sink has fenced this process, because a newer one has replaced it."""
         ...
 
 
@@ -117,34 +121,34 @@ class OutputDelivery(Part):
         stands_in: bool = False,
     ) -> None:
         self._stands_in = stands_in
-        self._sinks = {each.name: each for each in sinks}
+        self._sinks = {sink.name: sink for sink in sinks}
         if len(self._sinks) < len(sinks):
-            raise ConfigError("sinks", "two of them have the same name")
+            raise ConfigError("sinks", "two sinks have the same name")
         self._hosts = roster.by_id
         self._cluster = cluster
         self._fenced_as = fenced_as
-        """Returns the cluster's identity for fencing tokens; "": the cluster has only a name."""
+        """Returns the cluster's identity for fencing tokens, or "" if it has only a name."""
         self._participant = participant
         self._clock = clock
         self._tasks = tasks
         self._listener = listener
         self._changed = changed
-        """Called when outputs have left."""
+        """Called when outputs have been removed from their agents."""
         self._delivered = delivered
-        """Called with the ids of outputs that sinks have taken."""
+        """Called with the ids of outputs that sinks have accepted."""
         self._lease = lease if durability == "turn" else None
-        """None: only a commit releases outputs, so a participant that is cut off has no new ones."""
+        """Not needed with durability ``epoch``: only a commit releases outputs, and a partitioned process sees none."""
         self.closes_sinks = True
-        """False: another driver goes on with them."""
+        """False if another driver will keep using the sinks."""
         self._outbox = Outbox(self._sinks, durability=durability)
         self.expiry = TokenExpiry(self._sinks, cluster, tasks)
         self._writer = FencingToken(participant, 0, 0)
         self._doubts: dict[str, tuple[int, Alert]] = {}
-        """Sink -> the end of its alert, and the alert."""
+        """Sink -> when its alert expires, and the alert."""
         self._opened: set[str] = set()
         self._emits_refused = ""
         self._waiting: list[DeliverBatch] = []
-        """Batches that were ordered before this participant had a fencing token."""
+        """Batches that became ready before this participant had a fencing token."""
         self._timer: Cancellable | None = None
         self._closed = False
 
@@ -161,7 +165,8 @@ class OutputDelivery(Part):
         # until then.
         for name in self._sinks:
             self._tasks.spawn(self._open(name), name=f"open sink {name}")
-        waiting, self._waiting = self._waiting, []
+        waiting = self._waiting
+        self._waiting = []
         for effect in waiting:
             self._spawn(effect)
 
@@ -184,7 +189,7 @@ class OutputDelivery(Part):
         self._step(EpochDropped(epoch=Epoch(epoch)))
 
     def cleared(self, clearance: Clearance | None) -> None:
-        """The leader has said how far rules let outputs leave."""
+        """Apply the leader's decision on which outputs the user's invariant rules allow to be delivered."""
         self._step(ClearanceChanged(clearance=clearance))
 
     def entered(self, effect: EnterTopology) -> None:
@@ -194,7 +199,7 @@ class OutputDelivery(Part):
             self._tasks.spawn(self._want_epoch(), name="epoch for a rule")
 
     async def _want_epoch(self) -> None:
-        """A task, because the machine takes no event before all effects of the topology are carried out."""
+        """Request an epoch from a task, since the state machine accepts no event while it applies a topology."""
         if self._outbox.lacks_epoch:
             self._listener.epoch_wanted("outputs wait for a rule")
 
@@ -212,10 +217,12 @@ class OutputDelivery(Part):
         return self._outbox.newest
 
     def check(self, hosts: Iterable[AgentHost]) -> None:
-        """Check that each output of these loaded agents has a sink here. An agent on demand is carried otherwise.
+        """Check that every pending output of these loaded agents has a sink here.
+
+        An on-demand agent with a missing sink is carried instead: its state is kept, but it runs no turns.
 
         Raises:
-            RecoveryError: A sink of another agent is missing. The error names agent and sink.
+            RecoveryError: A sink is missing for an agent that cannot be carried.
         """
         for host in hosts:
             missing = [output.sink for output in host.outputs.values() if output.sink not in self._sinks]
@@ -235,11 +242,11 @@ class OutputDelivery(Part):
         return passes_through and any(output.sink not in self._sinks for output in host.outputs.values())
 
     def restored(self, hosts: Sequence[AgentHost], *, epoch: int) -> None:
-        """Agents were loaded from a committed epoch. Drop all older outputs, and release those that came with the agents.
+        """Replace all pending outputs with those of agents restored from a committed epoch, and release them.
 
         Args:
             hosts: All agents that are here now. `AgentHost.load` has given them their outputs from the epoch.
-            epoch: The epoch from which they come; 0: the start of the cluster.
+            epoch: The epoch they were restored from, or 0 for the start of the cluster.
         """
         self.check(hosts)
         self._step(OutboxReset())
@@ -247,14 +254,16 @@ class OutputDelivery(Part):
 
     def added(self, hosts: Sequence[AgentHost]) -> None:
         for host in hosts:
-            host.sinks, host.emits_refused = self._sinks, self._emits_refused
+            host.sinks = self._sinks
+            host.emits_refused = self._emits_refused
 
     def release(self, hosts: Iterable[AgentHost], *, epoch: int) -> None:
         """Release the outputs that these agents have brought from a committed epoch."""
         for host in hosts:
             if self._keeps_outputs(host):
                 continue
-            held, host.outputs = tuple(host.outputs.values()), {}
+            held = tuple(host.outputs.values())
+            host.outputs = {}
             self._step(OutputsRestored(agent=host.id, outputs=held, through=epoch))
 
     @property
@@ -264,13 +273,13 @@ class OutputDelivery(Part):
 
     @property
     def delivering(self) -> bool:
-        """Whether a sink is at work."""
+        """Whether a delivery is in progress."""
         return self._outbox.on_the_way > 0
 
     def alerts(self) -> list[Alert]:
-        """One for each sink that had an output in doubt within a day."""
+        """Return an alert for each sink that had a delivery with an unknown outcome in the last day."""
         if self._doubts:
-            self._doubts = {sink: each for sink, each in self._doubts.items() if self._clock.now() < each[0]}
+            self._doubts = {sink: doubt for sink, doubt in self._doubts.items() if self._clock.now() < doubt[0]}
         return [alert for _, alert in self._doubts.values()]
 
     def _note_doubt(self, output: Output, reason: str) -> None:
@@ -296,7 +305,7 @@ class OutputDelivery(Part):
             try:
                 await sink.close()
             except Exception as error:  # noqa: BLE001 - a user's sink: the others are to be closed as well
-                log.warning("sink %s does not close: %s", sink.name, error)
+                log.warning("cannot close sink %s: %s", sink.name, error)
 
     # --- machine ------------------------------------------------------------------------------------------------------
 
@@ -313,12 +322,12 @@ class OutputDelivery(Part):
                 for number, output in enumerate(effect.outputs, effect.first):
                     held[number] = output
             case LetGoOutputs():
-                gone: list[bytes] = []
+                delivered_ids: list[bytes] = []
                 for agent, number in effect.outputs:
                     host = self._hosts.get(agent)
                     if host is not None and number in host.outputs:
-                        gone.append(host.outputs.pop(number).id)
-                self._delivered(gone)
+                        delivered_ids.append(host.outputs.pop(number).id)
+                self._delivered(delivered_ids)
                 self._changed()
             case DeliverBatch():
                 if self._writer.session:
@@ -340,7 +349,7 @@ class OutputDelivery(Part):
                     self._note_doubt(output, effect.reason)
                 self._listener.output_refused(output, effect.reason)
             case TellSinkFailing():
-                log.warning("sink %s fails and is tried again: %s", effect.sink, effect.reason)
+                log.warning("sink %s failed and will be retried: %s", effect.sink, effect.reason)
                 self._listener.sink_failing(effect.sink, effect.reason)
             case WantEpoch():
                 self._listener.epoch_wanted(effect.reason)
@@ -374,7 +383,7 @@ class OutputDelivery(Part):
             if writer == self._writer:
                 self._fenced(name, 0, error)
         except Exception as error:  # noqa: BLE001 - a user's sink: each delivery tries again
-            log.warning("sink %s does not open yet: %s", name, error)
+            log.warning("cannot open sink %s yet: %s", name, error)
         else:
             if writer == self._writer:
                 self._opened.add(name)
@@ -385,7 +394,8 @@ class OutputDelivery(Part):
 
     async def _deliver(self, effect: DeliverBatch) -> None:
         sink = self._sinks[effect.sink]
-        writer, cluster = self._writer, self._cluster()
+        writer = self._writer
+        cluster = self._cluster()
         outputs = [
             SinkOutput(output_token(cluster, output.sink, output.id), output.agent, output.payload, output.after)
             for output in effect.outputs
@@ -417,7 +427,7 @@ def _checked(sink: str, receipts: Sequence[Receipt], count: int) -> Sequence[Rec
 
 
 class TokenExpiry:
-    """Follows the tokens of one participant's sinks from the receipt to the note."""
+    """Tracks the tokens of delivered outputs until a committed epoch covers them, then reports them to the sinks."""
 
     def __init__(self, sinks: Mapping[str, Sink], cluster: Callable[[], str], tasks: TaskSet) -> None:
         self._sinks: dict[str, Any] = {name: sink for name, sink in sinks.items() if hasattr(sink, "expire_tokens")}
@@ -427,16 +437,16 @@ class TokenExpiry:
         """(sink, incarnation, newest cut at the receipt) -> tokens."""
         self._count = self._cut = self._committed = 0
         self._now: tuple[int, int, Ancestry] | None = None
-        """The newest committed epoch, with its horizon and ancestry."""
+        """The newest committed epoch, the horizon (before which no rollback can go), and the rollback history."""
         self._told: dict[str, int] = {}
-        """Sink -> the horizon that it knows."""
+        """Sink -> the last horizon reported to it."""
         self._busy: set[str] = set()
         self._failing: set[str] = set()
 
     def received(self, sink: str, incarnation: int, outputs: Sequence[SinkOutput]) -> None:
-        """A sink has given receipts for these."""
+        """Track outputs that a sink has acknowledged."""
         if sink in self._sinks and self._count < _WAITING_MAX:
-            self._waiting.setdefault((sink, incarnation, self._cut), []).extend(each.token for each in outputs)
+            self._waiting.setdefault((sink, incarnation, self._cut), []).extend(output.token for output in outputs)
             self._count += len(outputs)
 
     def cut(self, epoch: int) -> None:
@@ -448,7 +458,7 @@ class TokenExpiry:
         self._committed = max(self._committed, epoch)
 
     def advance(self, horizon: int | None, ancestry: Ancestry) -> None:
-        """Tell the sinks of the epoch that has just committed. None: all epochs are kept, and so are all tokens."""
+        """Report the newly committed epoch to the sinks. Without a horizon, all epochs and tokens are kept."""
         self._now = None if horizon is None else (self._committed, horizon, ancestry)
         # A rollback may have undone outputs of an earlier incarnation.
         self._drop([key for key in self._waiting if horizon is None or key[1] != ancestry.incarnation])
@@ -457,13 +467,13 @@ class TokenExpiry:
             self._tasks.spawn(self._tell(name), name=f"old tokens of {name}")
 
     async def close(self) -> None:
-        """Tell what the last epoch has settled. A program that runs for a moment has no other."""
+        """Report the final epoch's tokens. A short-lived program has no other epoch."""
         try:
             for name in sorted(self._busy | {key[0] for key in self._waiting}):
                 async with asyncio.timeout(_LAST_SECONDS):
                     await self._tell(name)
         except TimeoutError:
-            log.info("a sink does not answer: it keeps the newest tokens for good")
+            log.info("a sink timed out at shutdown, so its newest deduplication tokens will never expire")
 
     def _drop(self, keys: list[tuple[str, int, int]]) -> None:
         self._count -= sum(len(self._waiting.pop(key, ())) for key in keys)
@@ -480,7 +490,7 @@ class TokenExpiry:
                 more = await self._sinks[name].expire_tokens(Expiry(self._cluster(), epoch, tokens, horizon, ancestry))
             except SinkError as error:
                 level = logging.DEBUG if name in self._failing else logging.WARNING
-                log.log(level, "old tokens are not deleted; it is tried again with each epoch: %s", error)
+                log.log(level, "cannot delete a sink's old deduplication tokens; retrying at each epoch: %s", error)
                 self._failing.add(name)
                 break
             self._failing.discard(name)

@@ -1,1 +1,1 @@
-"""What all parts of a driver may use: the core, the roster, the program, the lease, alerts and events."""
+"""State and services shared by all runtime components: the roster, the program, the lease, alerts and events."""

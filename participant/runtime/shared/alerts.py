@@ -1,6 +1,6 @@
 """Collects a participant's alerts (`protocol.control.alerts`) for its heartbeats.
 
-Alerts are read from the present state each time. So turns pay nothing for them, and no rollback leaves one behind.
+Alerts are computed from the current state each time, so they cost turns nothing and cannot outlive a rollback.
 """
 
 from __future__ import annotations
@@ -34,14 +34,14 @@ log = logging.getLogger("cleancut.participant")
 
 _MANY_AGENTS: Final = 1_000
 _REUSE_FACTOR: Final = 20
-"""With many agents, alerts are used for this many times as long as it took to collect them: 0.1 s if 20,000 fail at once."""
+"""With many agents, alerts are cached for this multiple of the collection time (0.1 s for 20,000 failing agents)."""
 
 
 class AlertCollector:
     """Asks each source for its alerts.
 
     Args:
-        hosts: Gives the agents that may have something to report.
+        hosts: Returns the agents that may have something to report.
         machine: Holds the messages to agents that nobody hosts.
         clock: The driver's clock.
     """
@@ -56,15 +56,15 @@ class AlertCollector:
             lambda: carried_alerts(hosts()),
             MissingAgents(machine, clock).alerts,
         ]
-        """Each is called on the event loop for each heartbeat, and gives one alert for each agent and kind."""
+        """Called on the event loop for every heartbeat. Each returns at most one alert per agent and alert kind."""
 
     def collect(self) -> Alerts:
-        """The alerts of this moment."""
-        began = self._clock.now()
-        if began >= self._valid_until:
+        """Return the current alerts."""
+        started = self._clock.now()
+        if started >= self._valid_until:
             self._last = Alerts().plus(alert for source in self.sources for alert in source())
             if len(self._hosts()) > _MANY_AGENTS:
-                self._valid_until = began + _REUSE_FACTOR * (self._clock.now() - began)
+                self._valid_until = started + _REUSE_FACTOR * (self._clock.now() - started)
         return self._last
 
 
@@ -80,19 +80,20 @@ class MissingAgents:
         self._logged: set[str] = set()
 
     def alerts(self) -> list[Alert]:
-        """One alert for each such agent. New ones are logged, too."""
-        router, now = self._router, self._clock.now()
+        """Return one alert per missing agent, and log the new ones."""
+        router = self._router
+        now = self._clock.now()
         # Without a topology no agent runs here: all messages wait, whoever hosts their targets.
         backlogs = router.backlogs if self._machine.topology is not None else {}
         self._since = {agent: self._since.get(agent, now) for agent in backlogs}
-        found = [self._alert(agent) for agent, since in self._since.items() if now - since >= MISSING_AGENT_NS]
-        new = [alert for alert in found if alert.agent not in self._logged]
-        self._logged = {alert.agent for alert in found}
+        alerts = [self._alert(agent) for agent, since in self._since.items() if now - since >= MISSING_AGENT_NS]
+        new = [alert for alert in alerts if alert.agent not in self._logged]
+        self._logged = {alert.agent for alert in alerts}
         for alert in new[:ALERTS_LISTED_MAX]:
             log.warning("messages wait for %s until a participant hosts it: %s", alert.agent, alert.detail)
         if len(new) > ALERTS_LISTED_MAX:
             log.warning("messages wait for %d more agents that nobody hosts", len(new) - ALERTS_LISTED_MAX)
-        return found
+        return alerts
 
     def _alert(self, agent: str) -> Alert:
         senders = self._router.backlogs[agent].senders
@@ -106,13 +107,13 @@ class MissingAgents:
 
 
 def disk_alerts(space: DiskSpace) -> Iterator[Alert]:
-    """One alert while a write to the participant's own folder or to its database waits."""
-    if why := space.lacking:
-        yield Alert(kind=DATABASE_AWAY if why.startswith("postgresql://") else DISK_FULL, detail=why)
+    """Yield an alert while writes are blocked by a full disk or an unavailable database."""
+    if reason := space.lacking:
+        yield Alert(kind=DATABASE_AWAY if reason.startswith("postgresql://") else DISK_FULL, detail=reason)
 
 
 def carried_alerts(hosts: Sequence[AgentHost]) -> Iterator[Alert]:
-    """Agents with work that waits because the code here cannot run them."""
+    """Yield alerts for carried agents: those whose state this process holds but whose class is missing or too old."""
     for host in hosts:
         if host.carried is not None:
             detail = host.carried.problem or f"it needs code with state_version {host.carried.version}"
@@ -120,23 +121,25 @@ def carried_alerts(hosts: Sequence[AgentHost]) -> Iterator[Alert]:
 
 
 def retry_alerts(hosts: Sequence[AgentHost]) -> Iterator[Alert]:
-    """Agents with messages that have failed and are tried again."""
+    """Yield alerts for agents that are retrying failed messages."""
     for host in hosts:
         if host.parked is not None or host.lacks_code or not (host.wait_until or host.retries or host.mailbox):
             continue
-        failed = [(each.message, each.reason) for each in host.retrying()]
-        # The alert must last while the next attempt runs, which may take as long as a time-out. But an attempt that has
-        # come to a question may rightly wait for days, and is listed with the questions.
-        if host.mailbox and (head := host.mailbox[0][0]).attempts and not host.wait_until and not host.dead:
-            asks = any(each.message_id == head.turn_id for each in host.questions.values())
-            failed += [] if asks else [(head, "the next attempt is running")]
+        failed = [(retry.message, retry.reason) for retry in host.retrying()]
+        # Keep the alert up while the next attempt runs, which can take a full timeout. The exception is an attempt that
+        # waits for a person's answer: that can take days, and is listed with the questions.
+        head = host.mailbox[0][0] if host.mailbox else None
+        if head is not None and head.attempts and not host.wait_until and not host.dead:
+            has_question = any(question.message_id == head.turn_id for question in host.questions.values())
+            if not has_question:
+                failed.append((head, "the next attempt is running"))
         if not failed:
             continue
         message, reason = failed[0]
-        how = f"failed at attempt {message.attempts}: {reason}"
+        failure = f"failed at attempt {message.attempts}: {reason}"
         if message.type.startswith(RESERVED_PREFIX):
             hook = "its migration" if host.migrating else f"on_{message.type.removeprefix(RESERVED_PREFIX)}"
-            yield Alert(kind=FAILED_START, agent=host.id, detail=f"{hook} {how}")
+            yield Alert(kind=FAILED_START, agent=host.id, detail=f"{hook} {failure}")
         else:
-            detail = f"{message.type} from {message.source} {how}"
+            detail = f"{message.type} from {message.source} {failure}"
             yield Alert(kind=RETRYING, agent=host.id, count=len(failed), detail=detail)

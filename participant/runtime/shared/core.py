@@ -1,4 +1,4 @@
-"""What the parts of a driver have in common: the machine, time, tasks and the roster."""
+"""The dependencies that all runtime components share: the protocol state machine, clock, tasks and agent roster."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Core:
-    """It leads to no part. A part that needs another one names it in its constructor, so the dependency can be seen."""
+    """Holds no components. One that needs another takes it in its constructor, which keeps dependencies visible."""
 
     id: ParticipantId
     cluster: str
@@ -33,16 +33,16 @@ class Core:
     roster: Roster
     lifetime: Lifetime
     feed: Callable[[Event], None]
-    """Gives the machine an event, and carries out its effects."""
+    """Passes an event to the state machine and executes the resulting effects."""
     wake: Callable[[], None]
-    """Lets turns run, and what was sent leave, in this turn of the event loop or the next."""
+    """Schedules ready turns and outgoing messages for this loop iteration or the next."""
     end: Callable[[SnapshotError | None], None]
-    """Ends the participant. With an error, nothing has an effect from that moment on."""
+    """Shuts the participant down. With an error, all side effects stop immediately."""
 
     def minted_identity(self) -> str:
-        """The cluster's identity; "": it has only a name."""
+        """Return the cluster's randomly generated identity, or "" if it is identified only by its name."""
         return "" if self.machine.ancestry is None else self.machine.ancestry.identity
 
     def cluster_identity(self) -> ClusterIdentity:
-        """The cluster's identity. It is known once this is a member."""
+        """Return the cluster's identity, which is known once the participant has joined."""
         return identity_of(self.machine.ancestry, self.cluster)

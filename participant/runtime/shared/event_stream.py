@@ -1,4 +1,4 @@
-"""Passes events on to everybody who iterates over `Participant.events()`."""
+"""Broadcasts events to all consumers of `Participant.events()`."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 class EventStream:
-    """A limited queue of events for each listener. A listener that is too slow loses the oldest events.
+    """A bounded queue of events for each listener. A listener that is too slow loses the oldest events.
 
     Listeners may be on any event loop.
     """
@@ -30,7 +30,7 @@ class EventStream:
         """How many events listeners have lost."""
 
     def tell(self, event: ParticipantEvent) -> None:
-        """Give an event to all listeners."""
+        """Publish an event to all listeners."""
         for listener in tuple(self._listeners):
             if len(listener.waiting) >= EVENTS_WAITING_MAX:
                 listener.waiting.popleft()
@@ -39,14 +39,14 @@ class EventStream:
             listener.wake()
 
     def end(self) -> None:
-        """No more events come. Listeners still get those that wait."""
+        """End the stream. Listeners still receive their queued events."""
         self._ended = True
         for listener in tuple(self._listeners):
             listener.wake()
 
     @contextmanager
     def kept(self) -> Iterator[None]:
-        """The next listener after this block also gets the events from within it."""
+        """Buffer the events published within this block for the next listener."""
         listener = _Listener()
         self._listeners.append(listener)
         try:
@@ -56,15 +56,16 @@ class EventStream:
             self._kept = listener
 
     async def listen(self, *, kept: bool = True) -> AsyncGenerator[ParticipantEvent, None]:
-        """Events from now on, until `end`. Without `kept`, those that were kept stay for the next listener."""
+        """Yield events until `end`. With `kept`, start with the buffered events; otherwise leave them buffered."""
         listener = _Listener()
         if kept and self._kept is not None:
-            listener, self._kept = self._kept, None
+            listener = self._kept
+            self._kept = None
         listener.place = threading.get_ident(), asyncio.get_running_loop()
         self._listeners.append(listener)
         try:
             while True:
-                # In this order, nothing is missed that another thread tells meanwhile.
+                # Clear the flag and read `_ended` before draining, so no event from another thread is missed.
                 listener.awake.clear()
                 ended = self._ended
                 while listener.waiting:
@@ -83,7 +84,7 @@ class _Listener:
         self.waiting: deque[ParticipantEvent] = deque()
         self.awake = asyncio.Event()
         self.place: tuple[int, asyncio.AbstractEventLoop] | None = None
-        """Its thread and loop; None: nobody listens yet."""
+        """The consumer's thread id and loop, or None before it starts listening."""
 
     def wake(self) -> None:
         if self.place is None or self.place[0] == threading.get_ident():

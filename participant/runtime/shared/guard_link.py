@@ -1,8 +1,11 @@
-"""What a host that checks tokens by itself has to do with the leader: it learns of revocations, and reports refusals.
+"""Fetches access token revocations from the leader, and reports refused requests for the audit log.
 
-It asks only while named tokens are in use. An answer counts from the instant of its question, and only for some seconds. If the
-leader is silent, the store's copy of the ledger answers in its place: a revocation is written there before it is answered. A host
-that reaches neither soon takes no named token any more, and its clients go to the coordinators.
+A participant that serves clients directly checks their access tokens itself. It polls the leader only while named
+(revocable) tokens are in use. A response is trusted for a few seconds, measured from when the request was sent.
+
+If the leader does not respond, the copy of the coordinators' ledger in the store is read instead. That is safe because
+a revocation is written there before it is acknowledged. A participant that reaches neither soon stops accepting named
+tokens, and its clients fall back to the coordinators.
 """
 
 from __future__ import annotations
@@ -28,15 +31,17 @@ if TYPE_CHECKING:
 log = logging.getLogger("cleancut.participant")
 
 ASK_NS: Final = 500_000_000
-"""Between two questions."""
+"""Minimum interval between polls."""
 TRUSTED_NS: Final = 4_000_000_000
-"""Longer than an election, so that clients notice none."""
+"""How long a revocation list is trusted. Longer than a leader election, so clients do not notice one."""
 _REPORT_SECONDS: Final = 1.0
 _STORE_SECONDS: Final = 2.0
-"""A request waits so long for the store. Then it is sent to the coordinators."""
+"""How long a client request waits for the store before it is redirected to the coordinators."""
 
 
 class GuardLink:
+    """A participant's cache of revoked token names."""
+
     def __init__(self, core: Core, control: Control) -> None:
         self._core = core
         self._control = control
@@ -44,7 +49,7 @@ class GuardLink:
         self._stamp = 0
         self._trusted_until = self._next_ask = self._next_read = 0
         self._answer_due: int | None = None
-        """A request waits for the leader's answer until then; None: it owes none."""
+        """Deadline for the leader's response, or None if no poll is outstanding."""
         self._reading: asyncio.Task[None] | None = None
         self._trouble = ""
         self._answered = asyncio.Event()
@@ -52,7 +57,10 @@ class GuardLink:
         self._timer: asyncio.TimerHandle | None = None
 
     async def revoked(self, stored: Callable[[], Mapping[str, int]]) -> Mapping[str, int] | None:
-        """See `protocol.control.hosts.Hosting.revoked`. `stored` reads the store's copy, and blocks."""
+        """Return the revoked token names, or None if no recent list is available.
+
+        `stored` reads the store's copy, and blocks. See `protocol.control.hosts.Hosting.revoked`.
+        """
         clock = self._core.clock
         now = clock.now()
         if now >= self._next_ask:
@@ -65,13 +73,14 @@ class GuardLink:
             with suppress(TimeoutError):
                 async with asyncio.timeout((self._answer_due - now) / 1e9):
                     await self._answered.wait()
-        # The store is read ahead of the need, so that requests which come all the time wait for nothing.
+        # Refresh from the store before the list expires, so that steady traffic never waits.
         if self._answer_due is not None and self._trusted_until - clock.now() < TRUSTED_NS // 2:
             await self._ask_store(stored)
         return self._names if clock.now() < self._trusted_until else None
 
     async def _ask_store(self, stored: Callable[[], Mapping[str, int]]) -> None:
-        core, now = self._core, self._core.clock.now()
+        core = self._core
+        now = self._core.clock.now()
         if self._reading is None and now >= self._next_read and not core.lifetime.closed:
             self._next_read = now + ASK_NS
             reading = self._read_store(stored)
@@ -85,19 +94,21 @@ class GuardLink:
             names = await in_thread(stored)
         except (SnapshotError, OSError) as error:
             if str(error) != self._trouble:
-                log.warning("%s takes no named token until it reaches the leader: %s", self._core.id, error)
+                log.warning("%s cannot accept named tokens until it reaches the leader: %s", self._core.id, error)
             self._trouble = str(error)
         else:
-            # An older copy must not bring a token back.
+            # Merge instead of replacing: a stale copy must not undo a revocation.
             self._names = {**names, **{name: max(at, names.get(name, 0)) for name, at in self._names.items()}}
-            self._trusted_until, self._trouble = max(self._trusted_until, asked_at + TRUSTED_NS), ""
+            self._trusted_until = max(self._trusted_until, asked_at + TRUSTED_NS)
+            self._trouble = ""
         finally:
             self._reading = None
 
     def told(self, answer: Revoked) -> None:
-        """The leader has answered."""
+        """Handle the leader's response. It omits the names if they have not changed since `_stamp`."""
         if answer.names is not None:
-            self._names, self._stamp = answer.names, answer.stamp
+            self._names = answer.names
+            self._stamp = answer.stamp
         if answer.stamp == self._stamp:
             self._trusted_until = answer.asked_at + TRUSTED_NS
         self._answer_due = None
@@ -105,6 +116,7 @@ class GuardLink:
         self._answered.clear()
 
     def refused(self, entry: AuditEntry) -> None:
+        """Queue a refused request for the next report to the leader."""
         self._tally.add(entry)
         if self._timer is None and not self._core.lifetime.closed:
             self._timer = asyncio.get_running_loop().call_later(_REPORT_SECONDS, self._report)
@@ -118,12 +130,12 @@ class GuardLink:
 
     def _ask(self, refusals: tuple[AuditEntry, ...] = ()) -> bool:
         core = self._core
-        asked = AskRevoked(
+        request = AskRevoked(
             session=core.machine.session, asked_at=core.clock.now(), stamp=self._stamp, refusals=refusals
         )
-        return self._control.send(asked)
+        return self._control.send(request)
 
     def close(self) -> None:
-        """End."""
+        """Cancel the pending report."""
         if self._timer is not None:
             self._timer.cancel()

@@ -1,7 +1,11 @@
-"""Renews a participant's effect lease (`participant.machine.lease`), and lets steps, outputs and clients' requests wait for it.
+"""Renews a participant's effect lease, and lets steps, outputs and client requests wait for it.
 
-The lease is renewed only while it is used. The leader is asked first. The store is read only if the leader does not answer.
-So is a log in a database, since others go on from that without a rollback, and so without a fence in the store.
+A participant may start non-repeatable side effects only while it holds the lease, so a partitioned process cannot
+duplicate the work of its replacement. `participant.machine.lease` has the rules.
+
+The lease is renewed only while it is in use. The leader is asked first. If it does not respond, the store is checked
+for the fence that a rollback writes. A log in a database is checked too, because another host can take it over without
+a rollback, and therefore without a fence.
 """
 
 from __future__ import annotations
@@ -35,16 +39,18 @@ if TYPE_CHECKING:
 log = logging.getLogger("cleancut.participant")
 
 _KEEP_SHARE: Final = 0.55
-"""While calls are under way, the lease is renewed after this part of its length."""
+"""While steps are running, the lease is renewed after this fraction of its duration."""
 _LEADER_SECONDS: Final = 0.25
-"""The store is read if the leader has not answered after so long."""
+"""How long to wait for the leader before reading the store."""
 _STORE_SECONDS: Final = 0.75
-"""Then both are asked again after so long. Together that is less than what is left of a lease at its renewal."""
+"""How long to wait for the store before retrying both. The two timeouts fit into the lease time left at renewal."""
 _CONFIRM_SECONDS: Final = 2.0
-"""A client's request waits so long for the store. Then it is sent to the coordinators."""
+"""How long a client request waits for the store before it is redirected to the coordinators."""
 
 
 class LeaseKeeper(Part):
+    """Performs the I/O for one `EffectLease`."""
+
     def __init__(self, core: Core, *, control: Control, store: ObjectStore, shared_log: LocalFolder | None) -> None:
         self._core = core
         self._control = control
@@ -52,12 +58,15 @@ class LeaseKeeper(Part):
         self._now = core.clock.now
         self.lease = EffectLease()
         self.guard = GuardLink(core, control)
-        """The leader's word on named tokens, which runs out like a lease."""
+        """The cache of revoked access tokens, which expires like a lease."""
         self.calls = 0
-        """Calls of steps that are under way. The lease is kept for them, since some may still wait for a thread."""
+        """Number of step calls in progress.
+
+        They keep the lease renewed, since some may still be waiting for a thread.
+        """
         self._shared_log = shared_log
         self._ticket = ""
-        """Of the agents that have come here last."""
+        """Identifies the most recent handover of agents to this participant."""
         self._timer: asyncio.TimerHandle | None = None
         self._news = asyncio.Event()
         self._renewing = self._reading = False
@@ -67,18 +76,18 @@ class LeaseKeeper(Part):
         self._said = ""
         self._asked_at = self._read_at = -1
         self._leader_due: int | None = None
-        """Until when `confirm` waits for the leader's answer; None: none is owed."""
+        """Deadline for the leader's response in `confirm`, or None if no request is outstanding."""
 
     # --- for steps and outputs ----------------------------------------------------------------------------------------
 
     def holds(self) -> bool:
-        """See `EffectLease.holds`. Any thread may ask."""
+        """Whether the lease is valid now. Thread-safe."""
         return self.lease.rule == "none" or self.lease.holds(self._now())
 
     def use(self) -> bool:
-        """As `holds`. A lease that is half over is renewed meanwhile."""
+        """Like `holds`, but also start a background renewal if the lease is half expired."""
         if self.lease.rule == "none":
-            return True  # each step asks several times, and this needs no clock
+            return True  # hot path: skip the clock read
         now = self._now()
         if self.lease.is_fresh(now):
             return True
@@ -97,24 +106,26 @@ class LeaseKeeper(Part):
             self._waiting -= 1
 
     async def wait_vouched(self) -> None:
-        """Return at a moment at which the leader has not given this session up."""
+        """Wait until the leader has recently confirmed that this session is live."""
         while not self.lease.is_vouched(now := self._now()):
             self._ask_leader(now)
             await self._until(lambda: self.lease.is_vouched(self._now()), _LEADER_SECONDS)
 
     async def outwait_others(self, *, moved: bool) -> None:
-        """Wait until a former host cannot begin a step any more. See `EffectLease.others_left_ns`."""
+        """Wait until any previous host's lease has expired. See `EffectLease.others_left_ns`."""
         if left_ns := self.lease.others_left_ns(self._now(), moved=moved):
             await asyncio.sleep(left_ns / 1e9)
 
     # --- for requests that come straight from clients -----------------------------------------------------------------
 
     async def confirm(self) -> bool:
-        """Whether the agents here are still this participant's. See `EffectLease.was_current`.
+        """Return whether this participant still owns its agents. See `EffectLease.was_current`.
 
-        While the leader answers, this waits for nothing. Otherwise all who wait share the next read of the store.
+        Returns immediately while the leader is responsive. Otherwise all callers share the next read of the store.
         """
-        lease, since, incarnation = self.lease, self._now(), self._core.machine.incarnation
+        lease = self.lease
+        since = self._now()
+        incarnation = self._core.machine.incarnation
         if not lease.is_vouched(since + lease.vouch_ns // 2):
             self._ask_leader(since)
         elif not lease.is_superseded(incarnation):
@@ -126,6 +137,7 @@ class LeaseKeeper(Part):
         def has_outcome() -> bool:
             if is_current() or lease.is_superseded(incarnation) or self._core.lifetime.closed:
                 return True
+            # Only a read that started after this request arrived proves ownership.
             if not self._reading and self._read_at < since:
                 self._begin_to_read()
             return not self._reading
@@ -144,7 +156,7 @@ class LeaseKeeper(Part):
     # --- from the participant -----------------------------------------------------------------------------------------
 
     def told(self, message: Registered | LeaseRenewed) -> None:
-        """The current leader has said which rule holds, and perhaps renewed the lease."""
+        """Apply the lease rule, and any renewal, from the current leader."""
         self.lease.rule = message.lease_rule
         self._leader_due = None
         if not isinstance(message, LeaseRenewed):
@@ -175,12 +187,12 @@ class LeaseKeeper(Part):
     # --- renewal ------------------------------------------------------------------------------------------------------
 
     async def _renew(self) -> None:
-        """Ask until the lease is fresh, or nobody waits for it any more."""
+        """Retry until the lease is fresh, or nobody waits for it any more."""
         core = self._core
         try:
             while not core.lifetime.closed:
-                asked = RenewLease(session=core.machine.session, asked_at=self._now())
-                if self._control.send(asked) and await self._until(self._is_fresh, _LEADER_SECONDS):
+                request = RenewLease(session=core.machine.session, asked_at=self._now())
+                if self._control.send(request) and await self._until(self._is_fresh, _LEADER_SECONDS):
                     return
                 if not self._reading and not self._is_superseded():  # one at a time, since the store may hang
                     self._begin_to_read()
@@ -209,7 +221,7 @@ class LeaseKeeper(Part):
         return self.lease.is_superseded(self._core.machine.incarnation)
 
     def _has_outcome(self) -> bool:
-        """A lenient lease need not wait out the time of a store that has failed."""
+        """Whether this renewal attempt is over. Under the lenient rule, a failed store read ends it early."""
         lenient = self.lease.rule == "lenient" and not self._is_superseded()
         return self._is_fresh() or (lenient and not self._reading)
 
@@ -221,11 +233,15 @@ class LeaseKeeper(Part):
         return condition()
 
     def _begin_to_read(self) -> None:
-        self._reading, self._trouble, self._read_at = True, "it does not answer", self._now()
+        self._reading = True
+        self._trouble = "it does not answer"
+        self._read_at = self._now()
         self._core.tasks.spawn(self._read_fence(), name="read the fence")
 
     async def _read_fence(self) -> None:
-        asked_at, incarnation = self._now(), self._core.machine.incarnation
+        # The lease is measured from before the read, since a fence may be written while the read is in flight.
+        asked_at = self._now()
+        incarnation = self._core.machine.incarnation
         try:
             raised = await in_thread(is_fenced, self._store, incarnation) or await self._is_replaced()
         except (SnapshotError, OSError) as error:
@@ -236,41 +252,41 @@ class LeaseKeeper(Part):
         self._changed()
 
     async def _is_replaced(self) -> bool:
-        """Whether a later session writes the shared log. Its agents run nowhere else before that."""
+        """Whether a later session has taken over the shared log, which must happen before the agents run elsewhere."""
         writer = None if self._shared_log is None else await in_thread(self._shared_log.highest)
         return writer is not None and writer.session > self._core.machine.session
 
     def _changed(self) -> None:
         if self._said and self.holds():
             self._said = ""
-            log.warning("%s has its lease again, so its steps go on", self._core.id)
+            log.warning("%s has its lease again, so its steps resume", self._core.id)
         self._news.set()
         self._news.clear()
 
     def _say_why(self) -> None:
         if self._is_superseded():
-            why = "the store shows that the cluster has gone back since, perhaps without this participant"
-            why += "" if self._shared_log is None else "; or its log shows that another host has gone on from it"
+            reason = "the store shows that the cluster has rolled back, possibly without this participant"
+            reason += "" if self._shared_log is None else "; or its log shows that another host has taken over"
         else:
-            why = "the store cannot be read, so its agents may have gone to another participant"
-        if why != self._said:
-            self._said = why
+            reason = "the store cannot be read, so its agents may have moved to another participant"
+        if reason != self._said:
+            self._said = reason
             log.warning(
-                "%s begins no step that must not be repeated until it reaches the coordinators: %s%s",
+                "%s will not start non-repeatable steps until it reaches the coordinators: %s%s",
                 self._core.id,
-                why,
+                reason,
                 "" if self._is_superseded() else f" ({self._trouble})",
             )
 
 
 def is_fenced(store: ObjectStore, incarnation: int) -> bool:
-    """Whether the store has the fence of a later incarnation. Blocks.
+    """Whether the store has the fence of a later incarnation, that is, of a later rollback. Blocks.
 
     Raises:
-        StoreError: The store cannot tell.
+        StoreError: The store cannot be read.
     """
-    # A listing may lag, so the next fence is also asked for by its name. That alone is not enough: a rollback may have been
-    # superseded before it raised its fence, and the collector deletes old fences.
+    # Listings can be stale, so the next fence is also fetched by key. That alone is not enough: a rollback may have
+    # been superseded before it wrote its fence, and garbage collection deletes old fences.
     own = fence_key(incarnation)
     if any(len(key) == len(own) and key > own for key in store.list(FENCES_PREFIX)):
         return True

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 class Lifetime:
-    """The state of one participant, from before its start until after its end."""
+    """The lifecycle state of one participant."""
 
     def __init__(self, participant: str) -> None:
         self._participant = participant
@@ -20,9 +20,9 @@ class Lifetime:
         """Set when the participant is a member of the cluster, and its agents run."""
         self.ended = asyncio.Event()
         self.closed = False
-        """Nothing has an effect any more. An end without an error first sends what waits to be sent."""
+        """Set once all side effects have stopped. A graceful shutdown first flushes outgoing messages."""
         self.failure: SnapshotError | None = None
-        """Why the participant ended; None: it runs, or it was told to end."""
+        """The error that ended the participant. None while it runs, and after a requested shutdown."""
 
     def check(self) -> None:
         """Raise the error that ended the participant, if there was one.
@@ -44,7 +44,7 @@ class Lifetime:
             raise Refused("ended", f"{self._participant} has ended")
 
     async def wait_or_end(self, wanted: asyncio.Event) -> None:
-        """As `wait`, but an end without an error raises nothing."""
+        """Like `wait`, but return normally if the participant shuts down without an error."""
         if not wanted.is_set() and not self.ended.is_set():
             waits = [asyncio.ensure_future(event.wait()) for event in (wanted, self.ended)]
             try:

@@ -1,4 +1,4 @@
-"""An interface through which the simulator watches a participant, to compare what happens with what should."""
+"""The interface through which the simulator observes a participant to check its invariants."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ if TYPE_CHECKING:
 
 
 class TurnLogObserver(Protocol):
-    """Watches how the log of turns grows, and what a new process finds in it."""
+    """Observes writes to the turn log, and recovery from it."""
 
     def log_recovered(self, recovered: Recovered | None, hosts: Iterable[AgentHost], number: int) -> None:
-        """The agents have the state of the log up to this record. `recovered` is None if there is no usable log."""
+        """The log was replayed up to record `number`. `recovered` is None if there is no usable log."""
         ...
 
     def log_claimed(self, number: int) -> None:
-        """This process has written its first record behind those that it found. No other process can add to them any more."""
+        """This process has appended its first record after recovery, which fences earlier writers."""
         ...
 
     def log_begun(self, number: int) -> None:
-        """The log begins anew after this record, with the agents' current state."""
+        """The log restarts after this record, from the agents' current state."""
         ...
 
     def log_flushed(self, number: int) -> None:
@@ -47,7 +47,7 @@ class Observer(TurnLogObserver, Protocol):
     """
 
     def begins(self, driver: Any) -> None:  # noqa: ANN401 - the `Driver`, whose module imports this one
-        """The participant's parts were made. Nothing else has happened yet."""
+        """The participant's components were created. Nothing else has happened yet."""
         ...
 
     def event_arrives(self, event: Event) -> None:
@@ -55,15 +55,15 @@ class Observer(TurnLogObserver, Protocol):
         ...
 
     def effects_ordered(self, event: Event, effects: Sequence[Effect]) -> None:
-        """The machine has answered an event with these effects. None is carried out yet."""
+        """The state machine returned these effects for an event. None has been executed yet."""
         ...
 
     def effect_begins(self, effect: Effect) -> None:
-        """An effect is about to be carried out."""
+        """An effect is about to be executed."""
         ...
 
     def effects_done(self) -> None:
-        """All effects of one answer are carried out."""
+        """All effects of one event have been executed."""
         ...
 
     def outputs_emitted(self, outputs: Sequence[tuple[bytes, str, bytes]]) -> None:
@@ -71,19 +71,19 @@ class Observer(TurnLogObserver, Protocol):
         ...
 
     def turn_failed(self, outcome: DeadLettered | Stopped | Parked) -> None:
-        """A turn has failed, and its message does not simply wait for its next attempt."""
+        """A turn has failed and will not be retried automatically."""
         ...
 
     def fell_asleep(self, host: AgentHost) -> None:
-        """An agent leaves memory."""
+        """An idle agent was evicted from memory."""
         ...
 
     def woke(self, host: AgentHost) -> None:
-        """A sleeping agent has its state again."""
+        """A sleeping agent's state was loaded again."""
         ...
 
     def forgotten(self, agent: str) -> None:
-        """An agent ends for good."""
+        """An agent was permanently deleted."""
         ...
 
     def crashed(self, error: BaseException) -> None:
@@ -91,30 +91,31 @@ class Observer(TurnLogObserver, Protocol):
         ...
 
 
-def observed(observer: Observer, carry_out: Callable[[Any], None]) -> Callable[[Any], None]:
-    """Wrap the function that carries out one kind of effect, so that it tells the observer first.
+def observed(observer: Observer, execute: Callable[[Any], None]) -> Callable[[Any], None]:
+    """Wrap an effect handler so that it notifies the observer first.
 
     Without an observer nothing is wrapped, so watching costs nothing.
     """
 
-    def told(effect: Effect) -> None:
+    def wrapper(effect: Effect) -> None:
         observer.effect_begins(effect)
-        carry_out(effect)
+        execute(effect)
 
-    return told
+    return wrapper
 
 
 def observed_input(observer: Observer | None, deliver: Callable[[Delivery], None]) -> Callable[[Delivery], None]:
-    """Wrap the shortcut that takes input past the machine. The observer sees the event and the effect that it stands for."""
+    """Wrap the input fast path, which bypasses the state machine, to report the equivalent event and effect."""
     if observer is None:
         return deliver
 
-    def told(delivery: Delivery) -> None:
-        event, effect = MessageIngested(delivery), DeliverToAgents([delivery], "")
+    def wrapper(delivery: Delivery) -> None:
+        event = MessageIngested(delivery)
+        effect = DeliverToAgents([delivery], "")
         observer.event_arrives(event)
         observer.effects_ordered(event, (effect,))
         observer.effect_begins(effect)
         deliver(delivery)
         observer.effects_done()
 
-    return told
+    return wrapper

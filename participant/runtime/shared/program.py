@@ -1,4 +1,4 @@
-"""The parts of a user's program: agents, message types, sinks, and factories for agents that come from other participants."""
+"""Validates and holds the user's program: agents, message types, sinks, hooks and agent factories."""
 
 from __future__ import annotations
 
@@ -41,16 +41,16 @@ class Program:
     Args:
         agents: The agents that it declares.
         messages: Types whose messages wait even for a kind that the cluster does not know yet.
-        takes: Agents that may come from other participants: their classes, or kind -> function that makes one from its
-            name.
-        hosts: Agents that begin on demand: their classes, or class -> such a function.
-        sinks: Where its agents emit to.
-        hooks: They go around turns and steps.
-        rules: What must hold over all agents.
+        takes: Agents that may move here from other participants: their classes, or kind -> factory. A factory is called
+            with the agent's name.
+        hosts: On-demand agents, which are created by their first message: their classes, or class -> factory.
+        sinks: Destinations of the agents' outputs.
+        hooks: Context managers that wrap turns and steps.
+        rules: Invariants over all agents.
         allow_cloudpickle: The participant's setting.
 
     Raises:
-        ConfigError: An agent cannot be hosted, or a hook is none.
+        ConfigError: An agent cannot be hosted, or a hook is invalid.
     """
 
     def __init__(
@@ -79,16 +79,18 @@ class Program:
                 )
             hosted |= {old: partial(_made_as, factory, old) for old in cls.__cleancut_kinds__} | {cls.kind: factory}
         if len(hosted) > HOSTED_KINDS_MAX:
-            raise ConfigError("hosts", f"{len(hosted)} kinds; one participant hosts at most {HOSTED_KINDS_MAX}")
+            raise ConfigError(
+                "hosts", f"{len(hosted)} kinds given, but one participant can host at most {HOSTED_KINDS_MAX}"
+            )
         self.hosted = tuple(sorted(hosted))
-        """Kinds whose agents begin on demand."""
+        """The kinds of on-demand agents."""
         self._allow_cloudpickle = allow_cloudpickle
         self.factories = agent_factories(takes) | hosted
-        classes = [*on_demand, *(each for each in self.factories.values() if isinstance(each, type))]
+        classes = [*on_demand, *(candidate for candidate in self.factories.values() if isinstance(candidate, type))]
         self.classes: tuple[type[Agent], ...] = tuple(dict.fromkeys((*map(type, agents), *classes)))
-        """Of its agents, as far as they are known before one is made."""
+        """The agent classes that are known without calling a factory."""
         self.has_conversations = any(cls.__cleancut_retry_points__ for cls in self.classes)
-        """Whether any of these is the kind of a framework adapter."""
+        """Whether any of the classes comes from a framework adapter."""
         self.declared_classes: dict[str, type[Agent]] = {agent.id: type(agent) for agent in agents}
         self.messages = tuple(messages)
         self.registry = MessageRegistry.of_agents((*agents, *classes), self.messages)
@@ -96,14 +98,16 @@ class Program:
         self.cut_clock = CutClock()
         self.roster = Roster(AgentHost(agent, self.registry, self.cut_clock) for agent in agents)
         self.stands_in = ""
-        """See `protocol.control.messages.Register.stands_in`."""
+        """In a recovery worker, the id of the participant that runs it. Otherwise empty."""
         self.alone = False
-        """It runs alone in a folder, so no other process could run its agents."""
+        """Whether this is the only participant of a folder, so that no other process could run its agents."""
         self._carries_on_demand = False
         self._carries_named = False
 
     def allow_carrying(self, *, named: bool) -> None:
-        """Carry agents on demand whose state is newer than their class (`participant.agents.persistence.carried`).
+        """Carry on-demand agents whose saved state is newer than their class.
+
+        A carried agent's state is held as bytes, and it runs no turns (`participant.agents.persistence.carried`).
 
         Args:
             named: Also carry agents that are placed by name.
@@ -118,7 +122,7 @@ class Program:
         return self._carries_named if agent in self.declared_classes else self._carries_on_demand
 
     def outline(self, targets: Iterable[str] | None) -> Outline:
-        """What a log of turns notes of this program, with its setting `targets`."""
+        """Return the summary of this program, and of the `targets` setting, that the turn log records."""
         from participant.runtime.persistence.disk.turn_base import Outline
 
         return Outline(self.declared, self.hosted, None if targets is None else tuple(sorted(targets)))
@@ -126,36 +130,39 @@ class Program:
     def standing_in(
         self, host: str, agents: Sequence[str], hosted: tuple[str, ...], *, use_classes: bool = True
     ) -> Program:
-        """The program of a lost participant that had these agents and kinds.
+        """Build the program of a recovery worker, which replays a failed participant's log and hands over its agents.
 
         Agents without a class here are carried as bytes. Without `use_classes`, all of them are.
 
         Raises:
-            RecoveryError: An agent cannot be made.
+            RecoveryError: An agent cannot be created.
         """
-        own: dict[str, Agent] = {agent.id: agent for agent in self.agents}
+        declared: dict[str, Agent] = {agent.id: agent for agent in self.agents}
 
         def make(kind: str, name: str) -> Agent:
             agent = f"{kind}/{name}"
-            if use_classes and agent in own:
-                return _like(own[agent])
+            if use_classes and agent in declared:
+                return _like(declared[agent])
             if use_classes and kind in self.factories:
                 return self.factories[kind](name)
             return MissingKind(agent)
 
-        other = copy.copy(self)
-        kinds = {*self.factories, *hosted, *(agent.partition("/")[0] for agent in own)}
-        other.factories = {kind: partial(make, kind) for kind in sorted(kinds)}
-        other.agents = tuple(make_agent(partial(make, agent.partition("/")[0]), agent) for agent in agents)
-        other.stands_in, other.hosted, other.hooks, other.cut_clock = host, hosted, Hooks(), CutClock()
-        other.rules = ()
-        other.versions = MessageVersions((), self.registry)  # it runs no turn, so it reads no message
-        other.roster = Roster(AgentHost(agent, self.registry, other.cut_clock) for agent in other.agents)
-        other.allow_carrying(named=True)
-        return other
+        program = copy.copy(self)
+        kinds = {*self.factories, *hosted, *(agent.partition("/")[0] for agent in declared)}
+        program.factories = {kind: partial(make, kind) for kind in sorted(kinds)}
+        program.agents = tuple(make_agent(partial(make, agent.partition("/")[0]), agent) for agent in agents)
+        program.stands_in = host
+        program.hosted = hosted
+        program.hooks = Hooks()
+        program.cut_clock = CutClock()
+        program.rules = ()
+        program.versions = MessageVersions((), self.registry)  # it runs no turn, so it reads no message
+        program.roster = Roster(AgentHost(agent, self.registry, program.cut_clock) for agent in program.agents)
+        program.allow_carrying(named=True)
+        return program
 
     def check_durability(self, durability: str) -> None:
-        """Raises `ConfigError` if a rule is to hold outputs that wait for no epoch."""
+        """Raise `ConfigError` if a rule holds back outputs, but outputs do not wait for epochs in this mode."""
         if durability == "turn" and (holding := [rule.name for rule in self.rules if rule.otherwise == "hold"]):
             raise ConfigError(
                 "rules",
@@ -170,32 +177,32 @@ class Program:
 
     @property
     def agentless(self) -> bool:
-        """It neither declares agents nor hosts a kind."""
+        """Whether the program neither declares agents nor hosts a kind."""
         return not self.agents and not self.hosted
 
     def make(self, agent: str, *, new: bool = False) -> AgentHost:
-        """A new host with an agent on demand.
+        """Create an on-demand agent and return its host.
 
         Args:
             agent: Its id.
-            new: It has no saved state. If it cannot be made, `Unmade` takes its place.
+            new: The agent has no saved state. If creating it fails, an `Unmade` placeholder is used instead.
 
         Raises:
-            RecoveryError: It cannot be made.
+            RecoveryError: The agent cannot be created.
         """
         kind = agent.partition("/")[0]
-        unnamed = f"agent {agent} has begun on demand, and hosts= does not name the kind {kind}"
+        not_hosted = f"agent {agent} was created on demand, but hosts= does not name the kind {kind}"
         if kind not in self.hosted:
-            raise RecoveryError(unnamed)
+            raise RecoveryError(not_hosted)
         try:
             if kind in self.factories:
-                made = make_agent(self.factories[kind], agent)
+                instance = make_agent(self.factories[kind], agent)
             elif self._carries_on_demand:
-                made = MissingKind(agent)  # see `participant.runtime.lifecycle.previous_program`
+                instance = MissingKind(agent)  # see `participant.runtime.lifecycle.previous_program`
             else:
-                raise RecoveryError(unnamed)
-            check_agents((made,), allow_cloudpickle=self._allow_cloudpickle)
-            host = AgentHost(made, self.registry, self.cut_clock)
+                raise RecoveryError(not_hosted)
+            check_agents((instance,), allow_cloudpickle=self._allow_cloudpickle)
+            host = AgentHost(instance, self.registry, self.cut_clock)
             host.may_carry |= self._carries_on_demand
         except SnapshotError as error:
             if not new:
@@ -205,59 +212,65 @@ class Program:
         return host
 
     def take(self, agent: str) -> AgentHost | None:
-        """A new host for an agent that another participant has declared; None: its kind is not taken here.
+        """Create the host for an agent that moves here. Return None if this program does not accept its kind.
 
         Raises:
-            RecoveryError: It cannot be made.
+            RecoveryError: The agent cannot be created.
         """
         factory = self.factories.get(agent.partition("/")[0])
         if factory is None and not self.stands_in:
             return None
-        made = MissingKind(agent) if factory is None else make_agent(factory, agent)
-        host = AgentHost(made, self.registry, self.cut_clock)
+        instance = MissingKind(agent) if factory is None else make_agent(factory, agent)
+        host = AgentHost(instance, self.registry, self.cut_clock)
         host.may_carry |= self._carries_named
         return host
 
 
 def _like(agent: Agent) -> Agent:
-    """Another object for a declared agent, with a state of its own. The arguments of its ``__init__`` are not known."""
-    other = Agent.__new__(type(agent))
-    vars(other).update({name: each for name, each in vars(agent).items() if not name.startswith("_cc_")})
-    Agent.__init__(other, agent.id)
-    return other
+    """Clone a declared agent with fresh state. Attributes are copied, since its constructor arguments are unknown."""
+    clone = Agent.__new__(type(agent))
+    vars(clone).update({name: value for name, value in vars(agent).items() if not name.startswith("_cc_")})
+    Agent.__init__(clone, agent.id)
+    return clone
 
 
 def make_agent(factory: Callable[[str], Agent], agent: str) -> Agent:
     """Call a user's factory for the agent with this id. Raises `RecoveryError`."""
     try:
         try:
-            made = factory(agent.partition("/")[2])
+            instance = factory(agent.partition("/")[2])
         except SystemExit as error:
             raise contained(error) from error
     except Exception as error:  # a user's code may raise anything
-        log.exception("agent %s cannot be made here", agent)
-        raise RecoveryError(f"agent {agent} cannot be made here: {type(error).__name__}: {error}") from error
-    if getattr(made, "id", None) != agent:
-        raise RecoveryError(f"what was made for agent {agent} calls itself {getattr(made, 'id', made)!r}")
-    return made
+        log.exception("agent %s cannot be created here", agent)
+        raise RecoveryError(f"agent {agent} cannot be created here: {type(error).__name__}: {error}") from error
+    if getattr(instance, "id", None) != agent:
+        raise RecoveryError(
+            f"the factory for {agent} must return an agent with that id, got {getattr(instance, 'id', instance)!r}"
+        )
+    return instance
 
 
 def check_agents(agents: Sequence[object], *, allow_cloudpickle: bool) -> None:
-    """Check all agents before any of them gets a host. So after an error, the program can use the same agents again.
+    """Validate all agents before any is bound to a host, so that the objects can be reused after an error.
 
     Raises:
-        ConfigError: One is no agent, was given twice, or keeps its state with cloudpickle, which is not allowed.
+        ConfigError: An item is not an agent, is a duplicate, or uses cloudpickle without permission.
     """
     seen: dict[str, object] = {}
     for agent in agents:
         if not isinstance(agent, Agent):
-            hint = f"{agent.__qualname__}(name) is one" if isinstance(agent, type) else "subclass Agent"
-            hint = "put a * before the list" if isinstance(agent, list | tuple) else hint
-            raise ConfigError("agents", f"{agent!r} is no agent; {hint}")
+            if isinstance(agent, list | tuple):
+                hint = "put a * before the list"
+            elif isinstance(agent, type):
+                hint = f"pass an instance: {agent.__qualname__}(name)"
+            else:
+                hint = "subclass Agent"
+            raise ConfigError("agents", f"{agent!r} is not an agent; {hint}")
         name = getattr(agent, "id", "")
         if name and name in seen:
             raise ConfigError(
-                "agents", f"{name} was given twice" if seen[name] is agent else f"two agents have one id, {name}"
+                "agents", f"{name} was given twice" if seen[name] is agent else f"two agents have the same id, {name}"
             )
         seen[name] = agent
         if agent.serializer == "cloudpickle" and not allow_cloudpickle:
@@ -270,45 +283,45 @@ def check_agents(agents: Sequence[object], *, allow_cloudpickle: bool) -> None:
 def agent_factories(
     takes: Iterable[type[Agent]] | Mapping[str, Callable[[str], Agent]],
 ) -> dict[str, Callable[[str], Agent]]:
-    """Factories for agents that come from other participants: kind -> function that is called with the agent's name.
+    """Normalize the ``takes`` setting to a mapping from kind to factory.
 
     Raises:
-        ConfigError: One of them is no agent class.
-        IllegalName: A kind is no legal name.
+        ConfigError: An item is not an agent class.
+        IllegalName: A kind is not a valid name.
     """
     if isinstance(takes, Mapping):
         return {check_name("agent kind", kind): factory for kind, factory in takes.items()}
-    found: dict[str, Callable[[str], Agent]] = {}
+    factories: dict[str, Callable[[str], Agent]] = {}
     for cls in takes:
         if not _is_agent_class(cls):
-            raise ConfigError("takes", f"{cls!r} is no agent class")
-        found[cls.kind] = cls
-        # Agents of kinds that the class had before keep their ids.
-        found.update({old: partial(_made_as, cls, old) for old in cls.__cleancut_kinds__[1:]})
-    return found
+            raise ConfigError("takes", f"{cls!r} is not an agent class")
+        factories[cls.kind] = cls
+        # Agents created under one of the class's former kind names keep their ids.
+        factories.update({old: partial(_made_as, cls, old) for old in cls.__cleancut_kinds__[1:]})
+    return factories
 
 
 def hosted_classes(hosts: object) -> dict[type[Agent], Callable[[str], Agent]]:
-    """The setting ``hosts``: class -> function that is called with an agent's name. Raises `ConfigError`."""
+    """Normalize the ``hosts`` setting to a mapping from class to factory. Raises `ConfigError`."""
     if not isinstance(hosts, Iterable) or isinstance(hosts, str):
-        raise ConfigError("hosts", f"{hosts!r} is no list of agent classes")
-    found: dict[type[Agent], Callable[[str], Agent]] = {}
+        raise ConfigError("hosts", f"{hosts!r} is not a list of agent classes")
+    factories: dict[type[Agent], Callable[[str], Agent]] = {}
     for cls in hosts:
         if not _is_agent_class(cls):
-            hint = f"; write hosts=[{type(cls).__name__}], or give it before all settings" * isinstance(cls, Agent)
-            raise ConfigError("hosts", f"{cls!r} is no agent class{hint}")
-        if any(other is not cls and other.kind == cls.kind for other in found):
+            hint = f"; write hosts=[{type(cls).__name__}], or pass it as a positional argument" * isinstance(cls, Agent)
+            raise ConfigError("hosts", f"{cls!r} is not an agent class{hint}")
+        if any(other is not cls and other.kind == cls.kind for other in factories):
             raise ConfigError("hosts", f"two classes have the kind {cls.kind}")
-        factory = found[cls] = hosts[cls] if isinstance(hosts, Mapping) else cls
+        factory = factories[cls] = hosts[cls] if isinstance(hosts, Mapping) else cls
         try:
-            # `Agent.__new__` takes anything. Without this check the mistake would show with the first message.
+            # `Agent.__new__` accepts any arguments, so without this check only the first message would fail.
             signature(partial(cls.__init__, None) if factory is cls else factory).bind("name")
         except TypeError as error:
-            how = f"give a function: hosts={{{cls.__name__}: lambda name: {cls.__name__}(name, ...)}}"
+            remedy = f"pass a factory: hosts={{{cls.__name__}: lambda name: {cls.__name__}(name, ...)}}"
             raise ConfigError(
-                "hosts", f"a {cls.__name__} cannot be made from its name alone ({error}); {how}"
+                "hosts", f"a {cls.__name__} cannot be created from its name alone ({error}); {remedy}"
             ) from None
-    return found
+    return factories
 
 
 def _made_as(factory: Callable[[str], Agent], kind: str, name: str) -> Agent:

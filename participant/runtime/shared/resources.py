@@ -1,4 +1,4 @@
-"""Opens what a participant's settings name: store, folder, effect ledger, sinks and connections."""
+"""Opens the resources in a participant's configuration: store, folder, effect ledger, sinks and connections."""
 
 from __future__ import annotations
 
@@ -52,17 +52,17 @@ STORE_SECONDS_MAX: Final = 60.0
 
 @dataclass(frozen=True, kw_only=True)
 class Resources:
-    """Everything that the settings name, open and ready."""
+    """A participant's open resources."""
 
     keys: ClusterKeys
     store: ObjectStore
     fork: Fork | None
-    """The cluster from which this one was forked; None: it is no fork."""
+    """The fork's origin, or None if this cluster is not a fork."""
     folder: LocalFolder | None
     log: Log | None
-    """Input, turns and steps; None: there is no folder."""
+    """The log of inputs, turns and steps, or None without a folder."""
     entered: int
-    """Highest incarnation that an earlier process entered, as the folder says; 0: none."""
+    """The highest incarnation (rollback generation) that the folder records for an earlier process, or 0."""
     sinks: tuple[Sink, ...]
     effects: EffectBackend | None
     control: Control
@@ -71,8 +71,8 @@ class Resources:
 
     @property
     def shared_log(self) -> LocalFolder | None:
-        """The folder, if it is in a database, where other hosts can go on from it."""
-        return self.folder if getattr(self.folder, "in_database", False) else None  # a simulated one need not say
+        """The folder if it is stored in a database, where other hosts can take it over."""
+        return self.folder if getattr(self.folder, "in_database", False) else None  # simulated folders may lack it
 
     @property
     def dry_run(self) -> bool:
@@ -90,17 +90,17 @@ async def open_resources(
     identity: Callable[[], ClusterIdentity],
     beside: Resources | None = None,
 ) -> Resources:
-    """Open what the settings name, except for what is given here.
+    """Open the configured resources, except those passed in.
 
     Args:
         config: The settings.
         sinks: The program's sinks.
-        control: In place of a connection to the coordinators.
-        wire: In place of the transport.
-        clock: In place of the loop's time.
-        folder: In place of the folder for local files.
+        control: Overrides the connection to the coordinators.
+        wire: Overrides the transport.
+        clock: Overrides the clock.
+        folder: Overrides the folder for local files.
         identity: Returns the cluster's identity, once the participant is a member.
-        beside: For a stand-in: those of its host, whose keys and port it uses.
+        beside: For a recovery worker, the resources of the participant that runs it. Keys and port are shared.
 
     Raises:
         ConfigError: The store, the secret or a certificate cannot be used.
@@ -113,7 +113,7 @@ async def open_resources(
         assert config.secret_file is not None, "the configuration was checked"
         secret = await in_thread(read_secret, config.secret_file)
     keys = ClusterKeys.from_secret(secret) if beside is None else beside.keys.lent_to(config.id)
-    store, fork, of_store = await open_store(config, keys)
+    store, fork, store_identity = await open_store(config, keys)
     if config.database and beside is not None:
         control = cast("WorkerControl", beside.control).beside(keys.participant_token(config.participant_id))
     control = control or ControlClient(
@@ -123,11 +123,16 @@ async def open_resources(
     )
     port = None if beside is None else getattr(beside.wire, "inner", beside.wire)
     sealed = keys.separate or config.database
-    wire = _sealed_wire(config, keys, wire, port) if sealed else wire or make_wire(config, keys, port)
-    of_copy, origin = partial(_identity_in_copy, store), "" if fork is None else fork.origin_cluster
-    belonging = Belonging(config.cluster, of_store, told=identity, of_copy=of_copy, origin=origin)
-    lasts = getattr(control, "lasts", True)
-    folder, log, entered = await asyncio.to_thread(_look_into, folder, config, fork, belonging if lasts else None)
+    if sealed:
+        wire = _sealed_wire(config, keys, wire, port)
+    elif not wire:
+        wire = make_wire(config, keys, port)
+    read_copy_identity = partial(_identity_in_copy, store)
+    origin = "" if fork is None else fork.origin_cluster
+    belonging = Belonging(config.cluster, store_identity, told=identity, of_copy=read_copy_identity, origin=origin)
+    # Check that the folder belongs to this cluster, unless the coordinator's state is not persistent.
+    persistent = getattr(control, "lasts", True)
+    folder, log, entered = await asyncio.to_thread(_look_into, folder, config, fork, belonging if persistent else None)
     if fork is not None and fork.dry_run:
         from participant.sinks.dry_run import dry_run_sinks
 
@@ -157,7 +162,7 @@ async def open_resources(
 def _look_into(
     folder: LocalFolder | None, config: ParticipantConfig, fork: Fork | None, belonging: Belonging | None
 ) -> tuple[LocalFolder | None, Log | None, int]:
-    """The folder, its log, and the highest incarnation that an earlier process entered. Blocks."""
+    """Open the folder and its log, and read the highest incarnation that an earlier process entered. Blocks."""
     if config.log:
         return _look_into_database(config, fork, belonging)
     folder = folder or open_folder(config, fork)
@@ -166,13 +171,18 @@ def _look_into(
     if belonging is not None and isinstance(folder, LocalFolder):
         belonging.demand(owners_of(folder), "local", folder.path, FOLDER_WAY_OUT)
         folder.belonging = belonging
-    life, identity = folder.highest(), LogIdentity(config.cluster, config.participant_id)
+    last_writer = folder.highest()
+    identity = LogIdentity(config.cluster, config.participant_id)
     if any(map(folder.has, OLD_LOG_NAMES)):
         from participant.runtime.persistence.disk.old_logs import take_over_old_logs
         from participant.runtime.persistence.disk.turn_base import BASE_NAME
 
         take_over_old_logs(folder, identity, input_bytes_max=config.input_log_bytes_max, turn_base=BASE_NAME)
-    return folder, Log(home_in(folder, identity, config.input_log_bytes_max)), 0 if life is None else life.incarnation
+    return (
+        folder,
+        Log(home_in(folder, identity, config.input_log_bytes_max)),
+        0 if last_writer is None else last_writer.incarnation,
+    )
 
 
 def _look_into_database(
@@ -186,7 +196,7 @@ def _look_into_database(
             config.log, root, cluster=config.cluster, participant=config.participant_id, belonging=belonging
         )
     except ImportError as error:
-        raise ConfigError("log", f"needs psycopg: pip install 'cleancut[postgres]' ({error})") from None
+        raise ConfigError("log", f"needs psycopg: pip install 'psycopg[binary]' ({error})") from None
     except ConfigError as error:
         if config.database and error.setting == "log":
             raise ConfigError("database", error.problem) from None
@@ -200,6 +210,7 @@ def _look_into_database(
 
 
 def _identity_in_copy(store: ObjectStore) -> str | None:
+    """Read the cluster's identity from the store's copy of the coordinators' ledger."""
     from protocol.epochs.ledger_copy import read_copy
 
     copy = read_copy(store, None)
@@ -212,7 +223,7 @@ def _identity_in_copy(store: ObjectStore) -> str | None:
 
 
 async def open_store(config: ParticipantConfig, keys: ClusterKeys) -> tuple[ObjectStore, Fork | None, str]:
-    """Open the store. Also returns the cluster from which this one was forked, and the identity, as the store says.
+    """Open the store. Return it with the fork origin and the cluster identity that it records.
 
     Raises:
         ConfigError: The store belongs to another cluster.
@@ -241,7 +252,7 @@ def _read_fork(store: ObjectStore, keys: ClusterKeys, cluster: str) -> Fork | No
 
     fork = read_fork(store, keys)
     if fork is not None and fork.cluster != cluster:
-        raise ConfigError("store", f"its fork.json is of cluster {fork.cluster}, not {cluster}")
+        raise ConfigError("store", f"its fork.json belongs to cluster {fork.cluster}, not {cluster}")
     return fork
 
 
@@ -249,7 +260,7 @@ def open_folder(config: ParticipantConfig, fork: Fork | None) -> LocalFolder | N
     """The participant's own folder on this machine's disk, if it has one. Blocks.
 
     Raises:
-        StoreError: The system's error.
+        StoreError: The folder cannot be opened.
     """
     root = _root(config, fork)
     return None if root is None else LocalFolder(root, config.participant_id)
@@ -270,7 +281,7 @@ def effect_backend(
     *,
     identity: Callable[[], ClusterIdentity],
 ) -> EffectBackend | None:
-    """The effect ledger, if the settings have a place for one. In a fork in dry-run, it claims no steps.
+    """Create the effect ledger (the durable record of steps), if configured. A dry-run fork claims no steps.
 
     Args:
         config: The settings.
@@ -279,7 +290,8 @@ def effect_backend(
         fork: The cluster from which this one was forked.
         identity: Returns the cluster's identity, once the participant is a member.
     """
-    cluster, participant = config.cluster, config.participant_id
+    cluster = config.cluster
+    participant = config.participant_id
     if config.log and config.effects == "":
         return _ledger_in_database(config, cast("DatabaseFolder", folder), cast("Log", log), fork, identity)
     if fork is not None and fork.dry_run:
@@ -338,7 +350,7 @@ def _sealed_wire(
 
 
 def make_wire(config: ParticipantConfig, keys: ChannelKeys, beside: Transport | None = None) -> Transport:
-    """The transport that the settings name. It shares the port of `beside`, if that has one.
+    """Create the configured transport. It shares the listening port of `beside`, if there is one.
 
     Raises:
         ConfigError: A certificate cannot be used.
@@ -357,7 +369,9 @@ def make_wire(config: ParticipantConfig, keys: ChannelKeys, beside: Transport | 
             listen=config.listen,
             advertise=config.advertise,
             # A process with failpoints stays on loopback.
-            coordinators=() if armed() else [read_api_address("coordinators", each)[0] for each in config.coordinators],
+            coordinators=()
+            if armed()
+            else [read_api_address("coordinators", address)[0] for address in config.coordinators],
             beside=beside if isinstance(beside, WebSocketTransport) else None,
         )
     from participant.runtime.network.transports.mqtt import MqttSettings, MqttTransport, client_tls
@@ -379,15 +393,15 @@ def make_backend(
     log: Log | None = None,
     settled: tuple[str, ...] = (),
 ) -> EffectBackend | None:
-    """The effect ledger that the settings name; None: there is no place for one.
+    """Create the configured effect ledger. Return None if there is neither a URL nor a folder for it.
 
     Args:
         effects: The setting `effects`.
         folder: The participant's own folder.
         cluster: The cluster's name.
         participant: The participant's id.
-        identity: Returns the cluster's identity, once the participant is a member; None: the cluster has only a name.
-        log: The log in the folder; None: the ledger opens it.
+        identity: Returns the cluster's identity once the participant has joined. None if it has only a name.
+        log: The log in the folder. If None, the ledger opens it.
         settled: The setting `settled_ledgers`.
 
     Raises:
@@ -460,7 +474,7 @@ def dry_run_backend(
 
 
 class FolderEffects:
-    """Reads the effect ledger in another participant's folder, once, when it is first asked.
+    """Read-only access to the effect ledger in another participant's folder, loaded on first use.
 
     Args:
         folder: That participant's folder. Nothing is written there.
@@ -473,9 +487,9 @@ class FolderEffects:
     async def entry(self, token: str) -> Entry | None:
         if self._ledger is None:
             self._ledger = await asyncio.to_thread(self._read)
-        return (
-            await asyncio.to_thread(self._archived, token) if self._ledger.archived else self._ledger.entries.get(token)
-        )
+        if self._ledger.archived:
+            return await asyncio.to_thread(self._archived, token)
+        return self._ledger.entries.get(token)
 
     def _archived(self, token: str) -> Entry | None:
         from participant.runtime.offline.folder_reader import whole_effects
@@ -493,6 +507,6 @@ class FolderEffects:
             return read_effects(self._folder)
         except SnapshotError as error:
             logging.getLogger("cleancut.participant.steps").warning(
-                "what the original has done is not known: %s", error
+                "cannot read the original cluster's recorded steps: %s", error
             )
             return EffectLedger()

@@ -1,6 +1,6 @@
-"""The agents that are in the memory of this process. Parts look them up here, and learn when one comes or goes.
+"""The registry of agents in this process's memory. It notifies runtime components when agents are added or removed.
 
-Each agent comes through here, whether it is declared, begins on demand, wakes, moves here or is restored.
+Every agent passes through it, whether it is declared, created on demand, woken, moved here or restored.
 """
 
 from __future__ import annotations
@@ -17,54 +17,55 @@ if TYPE_CHECKING:
 
 
 class Roster:
-    """Who is here. Each agent comes through `add`, whether it is declared, begins, wakes, moves here or is restored.
+    """The resident agents. Each is represented by its `AgentHost`, which holds its state and mailbox.
 
     Args:
-        declared: Hosts of the agents that the program declares. They are here at first.
+        declared: Hosts of the agents that the program declares. They are the initial members.
     """
 
     def __init__(self, declared: Iterable[AgentHost]) -> None:
         self.declared = tuple(declared)
         self.hosts = list(self.declared)
-        """In the order in which cuts save them. It is always the same list, and only the roster changes it."""
+        """The hosts in snapshot order. The list is updated in place, and only by the roster."""
         self.by_id: dict[str, AgentHost] = {host.id: host for host in self.hosts}
-        """The same hosts, including those that only keep the outputs of a forgotten agent."""
+        """The same hosts by id, including those that only hold a deleted agent's pending outputs."""
         self.notes = ShardNotes()
-        """What the shards that are here remember of their agents."""
-        self._places = {host: place for place, host in enumerate(self.declared)}
+        """Metadata that the local shards keep about their agents."""
+        self._places = {host: index for index, host in enumerate(self.declared)}
         self._parts: Sequence[Part] = ()
         self.on_files: Callable[[], None] | None = None
-        """Called before the parts learn of an agent with a workspace."""
+        """Called before the components are notified of an agent with a workspace."""
         self.add_workspaces: Callable[[Sequence[AgentHost]], None] | None = None
         """Set by `on_files`. See `WorkspaceService.added`."""
         self.save_outside_edits: Callable[[Container[str] | None], Awaitable[list[str]]] | None = None
         """Set if agents have workspaces. See `WorkspaceService.save_outside_edits`."""
 
     def get(self, agent: str) -> AgentHost | None:
-        """The host of an agent; None: it is elsewhere, asleep or forgotten."""
+        """Return an agent's host, or None if the agent is remote, asleep or deleted."""
         host = self.by_id.get(agent)
         return None if host is None or host.forgotten else host
 
     def serve(self, parts: Sequence[Part]) -> None:
-        """Tell these parts, in their order, who is here now and who comes and goes later."""
+        """Subscribe these components, and notify them in order of the current agents."""
         self._parts = parts
         self._announce(tuple(self.hosts))
 
     def detach(self) -> None:
-        """The parts are closed, and learn nothing more."""
-        self._parts, self.on_files = (), None
+        """Unsubscribe all components after they have closed."""
+        self._parts = ()
+        self.on_files = None
         self.save_outside_edits = None
         self.add_workspaces = None
 
     def add(self, hosts: Sequence[AgentHost]) -> None:
-        """These agents are here from now on, too. Declared agents come first, in the order of the program."""
+        """Add agents. Declared agents stay first, in declaration order."""
         self.hosts += hosts
         if not self._places.keys().isdisjoint(hosts):
             self.hosts.sort(key=lambda host: self._places.get(host, len(self._places)))
         self._announce(hosts)
 
     def remove(self, hosts: Sequence[AgentHost]) -> None:
-        """These agents are not here any more. None of them runs a turn."""
+        """Remove agents. None of them may be running a turn."""
         if not hosts:
             return
         for host in hosts:
@@ -77,14 +78,14 @@ class Roster:
             part.removed(hosts)
 
     def replace(self, hosts: Sequence[AgentHost], notes: ShardNotes) -> None:
-        """These agents were loaded, in place of all that were here. No agent runs."""
+        """Replace all agents with restored ones. No agent may be running."""
         self.remove(tuple(self.hosts))
         self.hosts += hosts
         self.notes = notes
         self._announce(hosts)
 
     def woken(self, agent: str) -> None:
-        """An agent that turns out to be carried may have workspaces that its class here does not declare."""
+        """Register workspaces found on waking. State saved by newer code may have some that the local class lacks."""
         host = self.get(agent)
         if host is None or host.files is None or hasattr(host.files, "manager"):
             return

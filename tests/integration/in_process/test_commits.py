@@ -215,7 +215,7 @@ async def test_a_commit_in_the_middle_of_another_task_is_named(tmp_path, caplog)
         await asyncio.sleep(0.05)
 
     await run(lambda _, ctx: asyncio.gather(other(ctx), ctx.commit()), tmp_path)
-    assert "another task of its turn is still at work after step pay" in caplog.text
+    assert "another task of its turn is still running after step pay" in caplog.text
 
 
 async def test_a_step_that_was_given_up_holds_up_no_commit_and_is_not_taken_for_a_later_one(tmp_path):

@@ -631,7 +631,7 @@ async def test_a_folder_whose_history_cannot_be_written_answers_calls_and_says_w
             return "history is incomplete" in capsys.readouterr().out
 
         await until(told)
-    assert "ends before the store has taken its history" in caplog.text
+    assert "stopped before its history was uploaded" in caplog.text
 
 
 @pytest.mark.parametrize("wrong", [{"cost": float("nan")}, {"input_tokens": -1}, {"output_tokens": 1 << 70}])

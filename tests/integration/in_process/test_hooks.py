@@ -255,7 +255,7 @@ async def test_a_method_that_returns_no_context_manager_is_reported(caplog):
     async with Cluster(desk, hooks=[Forgetful()]) as cluster:
         await handled(cluster, Plain("a"))
         assert len(desk.seen) == 1
-    assert "it returned None, which is no context manager" in caplog.text
+    assert "it returned None, which is not a context manager" in caplog.text
 
 
 async def test_a_turn_that_a_rollback_or_the_end_cuts_short_leaves_its_hooks():
@@ -307,10 +307,10 @@ class Asynchronous:
 @pytest.mark.parametrize(
     ("hooks", "sentence"),
     [
-        (Tracer(), r"is no list; write hooks=\[...\]"),
-        ([Tracer], r"Tracer is a class; give an object: Tracer\(\)"),
-        ([Misspelt()], "has neither a method turn nor a method step"),
-        ([print], "has neither a method turn nor a method step"),
+        (Tracer(), r"is not a list; write hooks=\[...\]"),
+        ([Tracer], r"Tracer is a class; pass an instance: Tracer\(\)"),
+        ([Misspelt()], "must define at least one of the methods turn, step"),
+        ([print], "must define at least one of the methods turn, step"),
         ([Undecorated()], "Undecorated.turn yields; put @contextlib.contextmanager above it"),
         ([Asynchronous()], "Asynchronous.step is async, and a hook cannot await"),
     ],

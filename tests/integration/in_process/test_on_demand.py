@@ -303,7 +303,7 @@ class Needy(Agent):
 
 
 @pytest.mark.parametrize(
-    ("hosts", "why"), [(Customer, "no list"), (["customer"], "no agent class"), ([Needy], "from its name alone")]
+    ("hosts", "why"), [(Customer, "not a list"), (["customer"], "not an agent class"), ([Needy], "from its name alone")]
 )
 def test_what_cannot_be_hosted_is_refused_at_once(tmp_path, hosts, why):
     with pytest.raises(ConfigError, match=why):

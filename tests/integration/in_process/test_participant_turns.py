@@ -419,7 +419,7 @@ async def test_a_handler_that_will_not_be_cancelled_does_not_hold_up_the_end(
     async with Cluster(deaf) as cluster:
         await cluster.send("deaf/main", Do("listen"))
         await began.wait()
-    assert "tasks do not end though they were cancelled: agent turns" in caplog.text
+    assert "tasks are still running after cancellation: agent turns" in caplog.text
     end.set()
     await asyncio.sleep(0)
     await asyncio.sleep(0)

@@ -184,7 +184,7 @@ async def test_a_resolver_that_raises_is_asked_until_it_answers_and_people_are_t
         parked = [record for record in caplog.records if "is parked" in record.getMessage()]
         assert len(parked) == 1
         (waiting,) = cluster.participant_of("buyer/main").parked
-        assert "its resolver raised ConnectionError: refused; it is asked again" in waiting.reason
+        assert "its resolver raised ConnectionError: refused; it is retried" in waiting.reason
         bank.up = True
         await cluster.advance(61)
         assert (cluster["buyer/main"].spent, len(bank.told)) == (5, 1)

@@ -422,7 +422,7 @@ async def test_a_new_step_that_is_cancelled_and_not_awaited_leaves_the_next_one_
         await again()
         await answer_all(cluster)
     assert (World.done, World.seen) == (["fallback"], ["receipt for fallback"] * (fallback != "never"))
-    assert ("to which the last one has not come, such as pay" in caplog.text) == (fallback == "never")
+    assert ("that the last run did not reach, such as pay" in caplog.text) == (fallback == "never")
 
 
 @pytest.mark.parametrize("pauses", [(0, 0.3), (0.01, 0)], ids=["a new pause", "a pause left out"])
@@ -918,7 +918,7 @@ async def test_a_later_attempt_may_take_another_way_and_the_log_says_what_is_lef
         await cluster.send("clerk/main", Go())
         await cluster.advance(1)
     assert World.done == ["o1", "o1 by card"]
-    assert "has done 1 steps to which the last one has not come, such as pay" in caplog.text
+    assert "executed 1 steps that the last run did not reach, such as pay" in caplog.text
 
 
 async def test_a_handler_that_swallows_its_parking_in_a_loop_does_nothing_more(tmp_path):

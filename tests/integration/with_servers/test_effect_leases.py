@@ -169,7 +169,7 @@ async def test_a_host_that_was_replaced_charges_and_delivers_nothing_more(tmp_pa
         began = time.monotonic()
         await until(lambda: len(book) == 2 and new.mails.values)
         old.outside.answers.set()
-        why = "the cluster has gone back" if has_store else "the store cannot be read"
+        why = "the cluster has rolled back" if has_store else "the store cannot be read"
         await until(lambda: old.waiting == 3 and why in caplog.text)
         assert sorted(each[:2] for each in book) == [("1", "new"), ("2", "new")]
         assert old.mails.values == []

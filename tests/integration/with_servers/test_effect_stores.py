@@ -203,7 +203,7 @@ async def test_nothing_is_asked_of_a_ledger_before_the_participant_is_a_member(t
     with pytest.raises(Refused, match="has not been started"):
         await participant.effects()
     async with participant:
-        with pytest.raises(Refused, match="no member"):
+        with pytest.raises(Refused, match="not a member"):
             await participant.effects()
         assert participant.questions() == ()
 

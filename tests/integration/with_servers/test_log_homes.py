@@ -360,7 +360,7 @@ async def test_a_host_without_any_disk_of_the_first_goes_on(log_url, tmp_path, c
         assert charges == [*orders, "held", "new"]
         assert second._driver.machine.incarnation == incarnation
         assert PASSWORD not in caplog.text + repr(second.config)
-        assert "of no use" not in caplog.text
+        assert "turn log is unusable" not in caplog.text
 
 
 async def test_with_epoch_the_next_host_repeats_the_input_and_not_the_steps(log_url, tmp_path):

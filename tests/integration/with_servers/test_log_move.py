@@ -145,7 +145,7 @@ async def test_a_participant_goes_on_in_the_database(log_url, tmp_path, monkeypa
         assert charges == [*orders, "large", "new"]
         assert (second._driver.machine.incarnation == 1) == (durability == "turn")
         assert "older" not in caplog.text
-        assert "of no use" not in caplog.text
+        assert "turn log is unusable" not in caplog.text
         assert "turn log is unusable" not in caplog.text
         assert all("steps" not in each for each in await asyncio.to_thread(move, *words)), "it was there already"
         if durability == "turn":

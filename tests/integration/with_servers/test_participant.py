@@ -469,9 +469,9 @@ def test_what_is_no_agent_or_comes_twice_is_refused_and_may_be_given_again() -> 
     one = Holder("a")
     with pytest.raises(ConfigError, match="holder/a was given twice"):
         Participant(one, one, **settings)
-    with pytest.raises(ConfigError, match=r"Holder\(name\) is one"):
+    with pytest.raises(ConfigError, match=r"pass an instance: Holder\(name\)"):
         Participant(one, Holder, **settings)  # type: ignore[arg-type]
-    with pytest.raises(ConfigError, match="'a' is no agent"):
+    with pytest.raises(ConfigError, match="'a' is not an agent"):
         Participant("a", **settings)  # type: ignore[arg-type]
     Participant(one, **settings)
 

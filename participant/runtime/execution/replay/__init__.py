@@ -1,1 +1,1 @@
-"""Makes a turn that runs again take the same way (P11): it gets the same ends, for the same calls, in the same order."""
+"""Deterministic replay: a turn that runs again gets the same outcomes for the same calls, in the same order."""

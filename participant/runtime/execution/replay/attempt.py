@@ -1,10 +1,12 @@
-"""Says what an attempt forgets of its trail when it fails. Otherwise the retry would only repeat the failure.
+"""Decides which events a failed attempt drops from its replay history, so that the retry does not replay the failure.
 
 Rules:
-    * It forgets the error or time limit that has ended it.
-    * It forgets each other one that it has caught, unless a later call *rests* on it: one that has finished, or may have done
-      something that must not be done twice. If the first bank is down and the second may have paid, the first is not asked again.
-    * The error of a step stays if nobody could tell whether to try that again. The retry would be parked there.
+    * The error or timeout that ended the attempt is dropped.
+    * Errors and timeouts that the handler caught are dropped too, unless a later call depends on them: one that
+      finished, or may have had a non-repeatable effect. If the first bank was down and the second may have paid, the
+      first is not tried again.
+    * A step's error is kept if it is unknown whether the step is safe to retry. The retry would otherwise be parked
+      there until an operator decides.
 """
 
 from __future__ import annotations
@@ -26,71 +28,73 @@ _CAUSES_MAX: Final = 16
 
 
 class Attempt:
-    """What has become of the calls of one run. They are numbered from 1, in the order in which they began."""
+    """Tracks the outcomes of the calls in one run of a handler. Calls are numbered from 1 in start order."""
 
     def __init__(self) -> None:
         self.raised: list[tuple[Exception, Position]] = []
-        """The errors that the handler has got."""
+        """The errors delivered to the handler, with the positions of their calls."""
         self._rests = 0
-        """The number of the newest call that rests on what came before it."""
+        """The number of the latest call that depends on the events before it, and so pins them in the history."""
         self._may_retry: set[Position] = set()
         self._failed: dict[Position, int] = {}
         """Steps that have ended without a result, with their numbers."""
 
     def rests(self, number: int) -> None:
-        """This call has finished, or a person or another agent may have acted on it."""
+        """Pin the events before this call, because it finished or a person or another agent may have acted on it."""
         self._rests = max(self._rests, number)
 
-    def has_no_result(self, step: StepCall, of: Position, number: int, error: Exception | None) -> None:
-        """A step has raised this error. None: it was given up, or still runs."""
+    def has_no_result(self, step: StepCall, position: Position, number: int, error: Exception | None) -> None:
+        """Record that a step raised `error`, or was abandoned or is still running if `error` is None."""
         if isinstance(error, StepFailed):
-            self._failed[of] = number
+            self._failed[position] = number
             return
         if step.has_steps or not (step.harmless or isinstance(error, NotDone)):
             self.rests(number)
         if step.idempotent or step.resolve is not None or isinstance(error, NotDone):
-            self._may_retry.add(of)
+            self._may_retry.add(position)
 
     def forgets(
         self, error: BaseException, trail: Trail, calls: int, *, again: bool, behind: bool
     ) -> Callable[[Sight], bool]:
-        """Which sights go, now that the attempt has failed.
+        """Return a predicate that selects the replay events to drop.
 
         Args:
-            error: With which it has.
-            trail: As far as the run has come.
-            calls: How many it has begun.
-            again: It has failed in this way before, or will not be tried again by itself. The handler may have made an error of
-                its own of one that it had caught, so all go that it has seen after its last call.
-            behind: It has not come to all steps of an earlier run, and these rest on what it has seen.
+            error: The error that ended the attempt.
+            trail: The replay history, positioned where the run stopped.
+            calls: The number of calls that the run started.
+            again: The same failure happened before, or there will be no automatic retry. The handler may have converted
+                a caught error into its own, so all errors after its last call are dropped.
+            behind: The run has not reached all steps of an earlier run, which depend on the events so far.
         """
-        raised = {id(each): of for each, of in self.raised}
+        raised = {id(exception): position for exception, position in self.raised}
         causes = list(_causes(error, raised, _CAUSES_MAX))
-        ending = {raised[id(each)] for each in causes if id(each) in raised}
-        if any(isinstance(each, TimeoutError) and id(each) not in raised for each in causes):
-            ending.update([sight.of for sight in trail.sights[: trail.at] if sight.of[0] == LIMIT][-1:])
-        # A step that has failed is finished, too. But the one that has ended this attempt would only end the next one.
-        rests = max([self._rests, *(number for of, number in self._failed.items() if of not in ending)])
+        fatal = {raised[id(cause)] for cause in causes if id(cause) in raised}
+        if any(isinstance(cause, TimeoutError) and id(cause) not in raised for cause in causes):
+            fatal.update([event.of for event in trail.sights[: trail.at] if event.of[0] == LIMIT][-1:])
+        # A failed step also pins earlier events, except the one that ended this attempt: it would end the next too.
+        pinned = max([self._rests, *(number for position, number in self._failed.items() if position not in fatal)])
 
-        def forget(sight: Sight) -> bool:
-            last, ended = sight.begun >= calls and not trail.ahead, sight.of in ending
-            idle = last or (sight.begun >= rests and not (behind or trail.ahead))
-            if sight.of[0] == CALL:
-                # A handler that has made up for a call's error, with a refund for instance, must not succeed later.
-                return bool(sight.error) and last and (ended or again)
-            if sight.of[0] in {PAUSE, LIMIT}:
-                return ended or (idle and (sight.of[0] == LIMIT or not sight.raced or again))
-            return ended or (bool(sight.error) and ((idle and sight.of in self._may_retry) or (last and again)))
+        def should_drop(event: Sight) -> bool:
+            after_last_call = event.begun >= calls and not trail.ahead
+            is_fatal = event.of in fatal
+            unpinned = after_last_call or (event.begun >= pinned and not (behind or trail.ahead))
+            if event.of[0] == CALL:
+                # A handler that has compensated for a call's error, say with a refund, must not succeed later.
+                return bool(event.error) and after_last_call and (is_fatal or again)
+            if event.of[0] in {PAUSE, LIMIT}:
+                return is_fatal or (unpinned and (event.of[0] == LIMIT or not event.raced or again))
+            retryable = (unpinned and event.of in self._may_retry) or (after_last_call and again)
+            return is_fatal or (bool(event.error) and retryable)
 
-        return forget
+        return should_drop
 
 
-def _causes(error: BaseException | None, of_calls: dict[int, Position], depth: int) -> Iterator[BaseException]:
-    """An error and what has led to it. What was being handled when a call failed has not: the call was the fallback."""
+def _causes(error: BaseException | None, call_errors: dict[int, Position], depth: int) -> Iterator[BaseException]:
+    """Yield an error and its causes. Stops at a call's error: that call was the fallback for its ``__context__``."""
     if error is None or not depth:
         return
     yield error
-    if id(error) not in of_calls:
+    if id(error) not in call_errors:
         members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
-        for each in (error.__cause__ or error.__context__, *members):
-            yield from _causes(each, of_calls, depth - 1)
+        for cause in (error.__cause__ or error.__context__, *members):
+            yield from _causes(cause, call_errors, depth - 1)

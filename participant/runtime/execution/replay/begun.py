@@ -1,4 +1,4 @@
-"""A step, question or call that a run has made."""
+"""The in-memory state of a step, question, agent call or sleep that a handler has started."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ if TYPE_CHECKING:
 
 
 class Begun(Wait):
-    """A call, from when the handler makes it."""
+    """One operation, from its start until its outcome is delivered to the handler."""
 
     __slots__ = ("call", "number", "placed", "request", "sent")
 
     def __init__(self, of: Position, call: Call | None) -> None:
         super().__init__(of)
         self.call = call
-        """None: it is no step or question."""
+        """The step or question, or None for an agent call or a sleep."""
         self.request: Envelope | None = None
-        """Of a call to another agent."""
+        """The request, if this is a call to another agent."""
         self.sent = False
-        """An earlier run has sent that request."""
+        """Whether an earlier run of the turn already sent the request."""
         self.placed: asyncio.Future[None] | None = None
-        """Set while it has no place yet."""
+        """If set, resolves once the operation has been assigned its position in the replay history."""
         self.number = 0
-        """Among the calls of its run, from 1."""
+        """The operation's sequence number within its run, from 1."""

@@ -1,13 +1,13 @@
-"""The cancellation of one run of a turn. It is a sight of the trail, so a later run is cancelled at the same place (P11).
+"""Cancels one run of a turn. The cancellation is a replay event, so a later run is cancelled at the same point.
 
-A turn may be cancelled while it does not run: it is parked, waits for its retry, or was undone by a crash. It then runs
-again as far as it had come, so that its handler can tidy up. Until the handler has seen the cancellation, all that has
-no recorded end is held back. After that, this holds for the strands that have not seen it
-(`participant.runtime.execution.replay.strands`).
+A turn can be cancelled while it is not running: it is parked, awaits a retry, or was lost in a crash. It is then
+replayed up to where it stopped, so that its handler can clean up. Until the handler receives the cancellation, every
+call without a recorded outcome is blocked. After that, only the child tasks and threads that have not received it are
+blocked (`participant.runtime.execution.replay.strands`).
 
-A step without an end is held back with all that it has done inside. But an adapter's tidying must know of a sub-agent's
-payment. So a method of an object with ``__cleancut_catches_up__`` also runs as far as it had come, if it may be called again.
-It does so even if it has an end, where the handler has got the cancellation in place of that.
+Blocking an unfinished step also hides its nested steps, but an adapter's cleanup must know about a sub-agent's payment.
+So a step that is a method of an object with ``__cleancut_catches_up__`` is replayed too, if it is safe to call again.
+This also applies to a finished step if the handler received the cancellation instead of its outcome.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ if TYPE_CHECKING:
 
 
 class Cancellation(Wait):
-    """It waits in the order, as the end of a call does.
+    """A cancellation, queued for delivery like the outcome of a call.
 
     Args:
-        order: Hands it to the handler.
+        order: Delivers it to the handler.
         interrupt: Raises `asyncio.CancelledError` in the handler.
-        seen: The handler has seen it before the commit that began this turn.
+        seen: The handler already received it before the commit that started this turn.
     """
 
     __slots__ = ("_begun", "_interrupt", "_order", "came_late", "seen", "was_seen")
@@ -41,24 +41,24 @@ class Cancellation(Wait):
         self._begun = 0
         self.seen = seen
         self.came_late = order.begun > 0
-        """The run had made calls before, so not all of them were held back."""
+        """Whether the run had already started calls, so that not all of them were blocked."""
         self.was_seen = False
-        """An earlier run has seen it, and may have begun to tidy up."""
+        """Whether an earlier run received the cancellation, and may have started its cleanup."""
         self.give = self._give
         if not seen:
             order.ready(self)
 
     @property
     def tidies_up(self) -> bool:
-        """Whether the handler has begun a step, a question or a call since it saw the cancellation."""
+        """Whether the handler has started a step, a question or a call since it received the cancellation."""
         return self.seen and self._order.begun > self._begun
 
     def is_known_to(self, task: object) -> bool:
-        """Whether a strand has seen it."""
+        """Whether this task has received the cancellation."""
         return self.seen and not self._order.strands.is_unaware(task)
 
     def is_unaware(self, wait: Wait) -> bool:
-        """Whether the code that makes a call goes on as if the turn were not cancelled."""
+        """Whether the code making this call is still running as if the turn were not cancelled."""
         return not wait.released and not self.is_known_to(wait.task)
 
     def _give(self) -> None:

@@ -1,4 +1,10 @@
-"""What earlier runs of a turn have left, as read from its journal and from the effect ledger. Pure."""
+"""Reconstructs what earlier runs of a turn did, for replay. No I/O.
+
+There are two sources. The turn's journal holds its finished calls, and is saved and rolled back with the agent. The
+effect ledger records steps and questions durably, and is never rolled back. Both hold pages of the replay history.
+
+A call is identified by its position (kind, name, ordinal, key). Its intent is a digest of its arguments.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +30,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("cleancut.participant.turns")
 
 LAST_CALL: Final = "its last call was "
-"""Begins a note in the end of a step that has called an agent."""
+"""Prefix of the note in the outcome of a step that called an agent."""
 _OWN_RECORDS: Final = frozenset({Kind.STEP.value, Kind.QUESTION.value})
 
 
@@ -32,76 +38,80 @@ class Earlier(msgspec.Struct):
     """The calls of earlier runs, by their positions."""
 
     tokens: dict[Position, str] = {}
-    """Of those that the effect ledger has."""
+    """The step ids of the calls in the effect ledger."""
     began: dict[Position, int] = {}
-    """Their times of day."""
+    """Their wall-clock start times."""
     ranks: dict[Position, tuple[int, bytes]] = {}
-    """Steps and questions that have ended: in which order, and their intents."""
+    """The completion order and intent of each finished step and question."""
     ended: set[Position] = set()
-    """The same, with calls to other agents."""
+    """All finished steps, questions and agent calls."""
     failed: set[Position] = set()
-    """Those that have no result."""
+    """The calls that have no successful result."""
     alike: dict[tuple[str, str, bytes, bool], list[Position]] = {}
-    """Those in the journal: by kind, name, intent, and whether the call had a key."""
+    """Journal positions, indexed by kind, name, intent, and whether the call had a key."""
     sights: int = 0
-    """How much of the trail they have written."""
+    """The number of replay events that earlier runs recorded."""
 
 
 def read_earlier(
     turn_id: bytes, journal: dict[Position, FinishedStep], entries: list[Entry], failures: int, past: int
 ) -> tuple[Earlier, Trail, Matcher]:
-    """Read the records of a turn that has had so many `failures`. `past` is `AgentHost.past`."""
+    """Parse a turn's records. `failures` counts its failed attempts, and `past` is the agent's history digest."""
     pages = _pages(step.result for step in journal.values() if step.kind == TRAIL)
     in_ledger = _pages(entry.result for entry in entries if entry.kind is Kind.TRAIL)
-    trail = Trail(pages, in_ledger, failures, past)
-    found = Earlier(sights=len(trail.sights))
-    known = {made.position: made for made in trail.calls}
-    ends = {step.position: step.intent for step in journal.values() if step.kind in _OWN_RECORDS}
+    history = Trail(pages, in_ledger, failures, past)
+    earlier = Earlier(sights=len(history.sights))
+    known = {record.position: record for record in history.calls}
+    finished = {step.position: step.intent for step in journal.values() if step.kind in _OWN_RECORDS}
     by_order = False
     claims: dict[Position, Made] = {}
     for position, step in journal.items():
-        found.alike.setdefault((step.kind, step.name, step.intent, bool(step.key)), []).append(position)
-    found.failed = {step.position for step in journal.values() if step.state != State.DONE}
+        earlier.alike.setdefault((step.kind, step.name, step.intent, bool(step.key)), []).append(position)
+    earlier.failed = {step.position for step in journal.values() if step.state != State.DONE}
     # An entry that this turn has taken over from another has that turn's position.
-    own = (each for each in entries if each.kind is not Kind.TRAIL and each.message_id == turn_id)
-    for entry in sorted(own, key=lambda each: each.ended_at):
+    own = (entry for entry in entries if entry.kind is not Kind.TRAIL and entry.message_id == turn_id)
+    for entry in sorted(own, key=lambda item: item.ended_at):
         position = entry.kind.value, entry.name, entry.ordinal, entry.key
-        found.tokens[position], found.began[position] = entry.token, entry.claimed_at
+        earlier.tokens[position] = entry.token
+        earlier.began[position] = entry.claimed_at
         if entry.state is not State.DONE:
-            found.failed.add(position)
-        # A failure is an end, too, unless somebody has had the step tried again since.
-        stands = entry.ended and entry.reason != WITHDRAWN and not round_of(journal, position)
-        if entry.state is State.DONE or stands:
-            ends.setdefault(position, entry.intent)
+            earlier.failed.add(position)
+        # A failure is a final outcome too, unless a retry of the step has been requested since.
+        is_final = entry.ended and entry.reason != WITHDRAWN and not round_of(journal, position)
+        if entry.state is State.DONE or is_final:
+            finished.setdefault(position, entry.intent)
         if not entry.traits:
             by_order = by_order or position not in known
             continue
-        made = claims[position] = Made(position, entry.intent, decode_traits(entry.traits))
-        trail.failures = max(trail.failures, made.traits.failures)
+        record = claims[position] = Made(position, entry.intent, decode_traits(entry.traits))
+        history.failures = max(history.failures, record.traits.failures)
         if position not in known:
-            known[position] = made
-            trail.calls.append(made)
-    found.ranks = {position: (rank, intent) for rank, (position, intent) in enumerate(ends.items())}
-    found.ended.update(ends, ((CALL, "", 0, step.key) for step in journal.values() if _has_answer(step)))
-    raised = {position: known[position].intent for position in trail.errors.keys() & known.keys()}
-    by_order = by_order or not ends.keys() <= known.keys()
-    return found, trail, Matcher(known.values(), raised | ends, claims, by_order=by_order)
+            known[position] = record
+            history.calls.append(record)
+    earlier.ranks = {position: (rank, intent) for rank, (position, intent) in enumerate(finished.items())}
+    earlier.ended.update(finished, ((CALL, "", 0, step.key) for step in journal.values() if _has_answer(step)))
+    raised = {position: known[position].intent for position in history.errors.keys() & known.keys()}
+    by_order = by_order or not finished.keys() <= known.keys()
+    return earlier, history, Matcher(known.values(), raised | finished, claims, by_order=by_order)
 
 
 def begun_in(journal: Collection[FinishedStep], entries: Collection[Entry]) -> Before:
-    """Read a turn's journal, and its entries inside steps."""
-    pages, found = _pages(step.result for step in journal if step.kind == TRAIL), Before()
-    calls = {(made.position[1], made.traits.repeatable) for page in pages for made in page.calls}
-    calls.update((each.name, bool(each.traits) and decode_traits(each.traits).repeatable) for each in entries)
+    """Summarize which steps earlier runs started inside each step, from the journal and the nested ledger entries."""
+    pages = _pages(step.result for step in journal if step.kind == TRAIL)
+    summary = Before()
+    calls = {(record.position[1], record.traits.repeatable) for page in pages for record in page.calls}
+    calls.update((entry.name, bool(entry.traits) and decode_traits(entry.traits).repeatable) for entry in entries)
     for name, _ in calls:
-        found.names.setdefault(step_around(name), set()).add(plain_name(name))
-    found.acts = {step_around(name) for name, repeatable in calls if not repeatable}
-    found.has_called = any(each.kind == CALL for each in journal) or any(LAST_CALL in each.reason for each in entries)
-    return found
+        summary.names.setdefault(step_around(name), set()).add(plain_name(name))
+    summary.acts = {step_around(name) for name, repeatable in calls if not repeatable}
+    summary.has_called = any(step.kind == CALL for step in journal) or any(
+        LAST_CALL in entry.reason for entry in entries
+    )
+    return summary
 
 
 def _has_answer(step: FinishedStep) -> bool:
-    """Whether this is a call that has ended, and not by a cancellation, which may have been that of its own turn."""
+    """Whether this is a finished agent call. A cancelled one does not count: its own turn may have cancelled it."""
     if step.kind != CALL or step.state == "open":
         return False
     answer = decode_note(step.result).answer
@@ -110,7 +120,7 @@ def _has_answer(step: FinishedStep) -> bool:
 
 def _pages(encoded: Iterator[bytes]) -> list[Page]:
     try:
-        return [decode_page(each) for each in encoded]
+        return [decode_page(page) for page in encoded]
     except msgspec.DecodeError as error:
-        log.warning("the trail of a turn cannot be read, so the turn may take another way: %s", error)
+        log.warning("cannot read a turn's replay history, so its replay may diverge: %s", error)
         return []

@@ -1,12 +1,12 @@
-"""Sees the tasks and threads that a handler starts, and the timers that it sets through asyncio's or anyio's own functions.
+"""Intercepts the tasks, threads and asyncio or anyio timers that a handler starts, so that they can be replayed.
 
-asyncio has a hook for tasks, and none for the others. So ``call_at`` and ``run_in_executor`` are wrapped, on the loop
-itself. All other timers and threads pass through unchanged: those of libraries, of the participant, and of the program outside of its turns.
+Each task gets a *lane*: a name that is the same in every run of the turn. asyncio has a hook for tasks, but none for
+timers and threads, so ``call_at`` and ``run_in_executor`` are wrapped on the loop object. Timers and threads of
+libraries, of the participant, and of application code outside turns pass through unchanged.
 
-It also gives the sets that asyncio makes for a turn the same order in each run.
-
-A set of tasks or coroutines is ordered by their addresses, which differ from run to run. That would decide which task
-``done.pop()`` gives after `asyncio.wait`, and in which order `asyncio.as_completed` starts its coroutines.
+The sets that asyncio builds for a turn also get a deterministic order. Sets of tasks or coroutines are normally ordered
+by address, which would decide which task ``done.pop()`` returns after `asyncio.wait`, and in which order
+`asyncio.as_completed` starts its coroutines.
 """
 
 from __future__ import annotations
@@ -37,13 +37,13 @@ if TYPE_CHECKING:
 
 _ANYIO: Final = "anyio._backends._asyncio"
 _KINDS: Final = {"asyncio.futures": PAUSE, "asyncio.tasks": LIMIT, "asyncio.timeouts": LIMIT, _ANYIO: LIMIT}
-"""By the module of a timer's callback."""
+"""The kind of a timer (sleep or timeout), by the module of its callback."""
 _collecting: Final[list[int]] = []
 """The thread in which the garbage collector runs now, if any."""
 
 
 def _turn() -> Context | None:
-    """The open turn whose handler's code runs, or the step that may be made of steps whose function does."""
+    """Return the context of the handler, or of the step with nested steps, whose code is running now."""
     context = INNER.get() or TURN_CONTEXT.get()
     if context is ONE_LANE.get() or (_collecting and get_ident() in _collecting):
         return None
@@ -51,31 +51,32 @@ def _turn() -> Context | None:
 
 
 def in_own_lane(make: Callable[..., asyncio.Task[Any]], variables: contextvars.Context | None) -> asyncio.Task[Any]:
-    """Make a task. If a handler's code starts it, it is a lane of that turn.
+    """Create a task. If handler code starts it, it gets its own lane in the turn.
 
     Args:
-        make: Makes the task. For a lane it gets the object that is to be that task.
-        variables: Those that the task was given.
+        make: Creates the task. For a lane, it receives the uninitialized task object to use.
+        variables: The context passed to ``create_task``, if any.
     """
     context = _turn()
     if context is None:
         return make()
-    order, lane = run_of(context).order, context.current_lane().task()
+    order = run_of(context).order
+    lane = context.current_lane().task()
     lanes = order.strands.lanes
-    # A task from before a commit keeps its name, as it would if the handler had started from its top.
+    # A task from before a commit keeps its name, as it would if the handler had restarted.
     while context.committed and (other := lanes.get(lane.name)) is not None and not other.done():
         lane = context.current_lane().task()
     if variables is not None:
-        with contextlib.suppress(RuntimeError):  # they are in use, so the task shares its starter's lane
+        with contextlib.suppress(RuntimeError):  # the context is already entered: share the parent's lane
             variables.run(LANE.set, lane)
     before = LANE.set(lane)
     try:
         task = lanes[lane.name] = make(lane_task(context.message_id, lane.name))
     finally:
         LANE.reset(before)
-    if (starter := asyncio.current_task(order.loop)) is not None:
-        order.tasks[starter] = None
-        order.strands.adopt(task, starter)
+    if (parent := asyncio.current_task(order.loop)) is not None:
+        order.tasks[parent] = None
+        order.strands.adopt(task, parent)
     order.add_task(task)
     return task
 
@@ -100,7 +101,7 @@ def watch_timers(loop: asyncio.AbstractEventLoop) -> None:
 def _see_collections() -> None:
     """The collector runs finalizers in the middle of any code, and that of an HTTP client starts a task.
 
-    As a lane, this task would shift the numbers of all later ones in one run alone. Each would then draw its neighbour's
+    As a lane, this task would shift the numbers of all later ones in only one run. Each would then get its neighbour's
     UUIDs, and get its neighbour's answer from a model.
     """
 
@@ -111,14 +112,14 @@ def _see_collections() -> None:
 
 
 def _from_any_thread(real: Callable[..., Any], /, *call: object, **options: object) -> object:
-    """Stands for ``call_soon_threadsafe``, by which asyncio starts the task that closes an abandoned async generator."""
+    """Wraps ``call_soon_threadsafe``, which asyncio uses to close an abandoned async generator."""
     if _collecting and get_ident() in _collecting and options.get("context") is None:
         options["context"] = contextvars.Context()
     return real(*call, **options)
 
 
 def _in_pool(real: Callable[..., Any], executor: object, func: Callable[..., object], *arguments: object) -> object:
-    """Stands for ``run_in_executor``. A pool of processes gets the function as it is, since it has to pickle that."""
+    """Wraps ``run_in_executor``. A process pool gets the function unwrapped, because it has to pickle it."""
     if not (executor is None or isinstance(executor, ThreadPoolExecutor)) or (turn := _turn()) is None:
         return real(executor, func, *arguments)
     thread = ThreadStrand()
@@ -142,7 +143,7 @@ def _see_limits_that_are_over() -> None:
 
 
 class _Setter:
-    """Stands for ``call_at`` or ``call_later``. `now` gives what their first argument would be for no delay."""
+    """Wraps ``call_at`` or ``call_later``. `now` returns the value of their first argument that means no delay."""
 
     __slots__ = ("_now", "_set")
 
@@ -163,22 +164,26 @@ class _Setter:
             return self._set(when, callback, *arguments, context=context)
         if callback.__module__ == _ANYIO:
             callback = partial(_end_scope, callback)
-        lane, run = turn.current_lane(), run_of(turn)
+        lane = turn.current_lane()
+        run = run_of(turn)
         order = run.order
-        while (place := (kind, lane.name, lane.count(kind), b"")) in order.timers:
+        while (position := (kind, lane.name, lane.count(kind), b"")) in order.timers:
             pass  # a timer from before a commit keeps its number
-        timer = _Timer(order, Wait(place, when - self._now()), callback, arguments)
+        timer = _Timer(order, Wait(position, when - self._now()), callback, arguments)
         timer.handle = self._set(when, timer.run_out, context=context)
         if (task := asyncio.current_task()) is not None:
             order.add_task(task)
         if len(order.timers) > 1:
-            run.read()  # the trail may say which of them comes first
+            run.read()  # the replay history may decide which one fires first
         order.changed()
         return timer
 
 
 def _end_scope(check: Callable[[], object]) -> None:
-    """The timer of anyio's cancel scope only looks whether its deadline has come. So the deadline is moved."""
+    """Expire an anyio cancel scope.
+
+    Its timer callback rechecks the deadline, so firing early must move the deadline.
+    """
     scope: Any = getattr(check, "__self__", None)
     if hasattr(scope, "deadline"):
         scope.deadline = min(scope.deadline, asyncio.get_running_loop().time())
@@ -187,11 +192,11 @@ def _end_scope(check: Callable[[], object]) -> None:
 
 
 class _Timer:
-    """A handler's timer. asyncio and anyio only ever cancel theirs."""
+    """The handle of a handler's timer. Of `asyncio.TimerHandle`'s methods, asyncio and anyio use only `cancel`."""
 
     __slots__ = ("_arguments", "_callback", "_order", "_wait", "handle")
     _source_traceback = None
-    """``call_later`` looks at this."""
+    """Read by ``call_later``."""
 
     def __init__(
         self, order: Order, wait: Wait, callback: Callable[..., object], arguments: tuple[object, ...]
@@ -225,21 +230,21 @@ class _Timer:
 
 
 class LaneTask(asyncio.Task[Any]):
-    """A task whose hash is made of its turn's message and its lane."""
+    """A task whose hash is derived from its turn's message id and its lane."""
 
-    # The hash is asked for often, and a method in Python would take three times as long as a built-in one in a slot.
+    # Tasks are hashed often, and a Python method would be three times slower than a built-in stored in a slot.
     __slots__ = ("__hash__",)
 
 
 def lane_task(message: bytes, lane: str) -> LaneTask:
-    """A task that is still to be initialised. It needs its hash for that."""
+    """Allocate an uninitialized task. The hash is set first because ``Task.__init__`` uses it."""
     task = LaneTask.__new__(LaneTask)
     task.__hash__ = crc32(lane.encode() + message).__index__  # type: ignore[method-assign]
     return task
 
 
 class _InOrder(set[Any]):
-    """What `asyncio.as_completed` makes of its argument. It only iterates over it."""
+    """A set that iterates in insertion order. `asyncio.as_completed` only iterates over it."""
 
     def __init__(self, items: list[Any]) -> None:
         super().__init__(items)

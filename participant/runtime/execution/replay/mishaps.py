@@ -1,4 +1,8 @@
-"""Tells the history of calls that have raised, were given up, or are still awaited. The journal has only ends."""
+"""Records calls that raised, were abandoned or are still pending, for the history that operators inspect.
+
+A turn's journal holds only final outcomes, so these records are stored with its replay history. They do not affect
+replay. A step's `Course` summarizes its attempts, and its claim is the ledger entry written before it runs.
+"""
 
 from __future__ import annotations
 
@@ -32,12 +36,12 @@ if TYPE_CHECKING:
     from protocol.epochs.journal import Position
 
 _LATE_RESULT_BYTES_MAX: Final = 4_096
-"""The results of a race's many losers may all go into one page."""
+"""Kept small, because the results of all losers of a race may go into one page of the replay history."""
 _RUNS_ON: Final = "the turn has not waited for its end, so it may have happened"
 
 
 class RunCalls(Protocol):
-    """What is needed of `participant.runtime.execution.replay.run.Run`, which describes each of these."""
+    """The members of `participant.runtime.execution.replay.run.Run` that this module uses."""
 
     order: Order
     earlier: Earlier
@@ -56,7 +60,7 @@ class RunCalls(Protocol):
 
 
 def course_so_far(run: RunCalls, call: Call, token: str, *, begun: bool) -> Course:
-    """Of a step that is about to be claimed, as earlier runs have left it. `begun`: one of them came to it."""
+    """Return the attempt summary of a step that is about to be claimed. `begun` means an earlier run reached it."""
     known = _known(run, call)
     if known is None or (known.course is not None and known.course.token != token):
         return Course(exact=not begun, token=token)
@@ -64,14 +68,17 @@ def course_so_far(run: RunCalls, call: Call, token: str, *, begun: bool) -> Cour
 
 
 def cut_off(run: RunCalls, call: StepCall) -> None:
-    """A step that is made of steps ends with its run, and the next run calls its function again."""
-    if call.course is not None and call.claim and (trail := run.top.order.trail) and call.turn_id == trail.turn_id:
+    """Record that a step with nested steps was interrupted with its run. The next run calls its function again."""
+    if call.course is None or not call.claim:
+        return
+    history = run.top.order.trail
+    if history and call.turn_id == history.turn_id:
         call.course.claim = call.claim
         _note(run, call, "open", 0, "")
 
 
 def last_error(run: RunCalls, call: Call, claim: bytes) -> str:
-    """What the last call under this claim has raised; "": that is not known."""
+    """Return the error of the last attempt under this claim, or "" if it is unknown."""
     known = _known(run, call)
     if known is None or known.course is None or (known.course.how, known.course.claim) != (IN_DOUBT, claim):
         return ""
@@ -79,92 +86,99 @@ def last_error(run: RunCalls, call: Call, claim: bytes) -> str:
 
 
 def parks(run: RunCalls, call: Call | None) -> None:
-    """This call parks its turn."""
+    """Record that this call is in doubt, and parks its turn until an operator decides."""
     if call is not None and call.course is not None and call.course.how == IN_DOUBT:
         known = _known(run, call)
         if known is None or (known.state, known.course) != ("open", call.course):
             _note(run, call, "open", 0, "" if known is None or known.state == CANCELLED else known.reason)
 
 
-def has_raised(run: RunCalls, what: Call | Envelope | None, error: BaseException, *, again: bool = False) -> None:
-    """An attempt at a step, or a call, has raised this. `again`: in an earlier run, which has most likely noted it."""
-    if what is not None and not (again and _known(run, what)):
+def has_raised(run: RunCalls, call: Call | Envelope | None, error: BaseException, *, again: bool = False) -> None:
+    """Record the error of a step attempt or agent call. `again` means it is replayed, and probably recorded already."""
+    if call is not None and not (again and _known(run, call)):
         reason = one_line(describe(error), REASON_CHARS_MAX)
-        _note(run, what, "failed", 0 if again else read_clocks().wall, reason)
+        _note(run, call, "failed", 0 if again else read_clocks().wall, reason)
 
 
 def ended_late(run: RunCalls, call: Call, task: asyncio.Task[Known]) -> None:
-    """A step has ended after the handler had given up waiting for it."""
+    """Record the outcome of a step that finished after the handler stopped waiting for it."""
     if task.cancelled() or isinstance(error := task.exception(), Parking):
         return
     if error is not None:
         has_raised(run, call, error)
     elif (entry := task.result().entry).ended:
-        end = step_of(finished_of(entry), {})
-        end.course = at_end(call.course, entry, entry.incarnation, own=entry.message_id == call.turn_id)
-        result = end.result if len(end.result) <= _LATE_RESULT_BYTES_MAX else left_out(end.result)
-        _note(run, call, end.state, end.ended, end.reason, result, end.course)
+        outcome = step_of(finished_of(entry), {})
+        outcome.course = at_end(call.course, entry, entry.incarnation, own=entry.message_id == call.turn_id)
+        result = outcome.result if len(outcome.result) <= _LATE_RESULT_BYTES_MAX else left_out(outcome.result)
+        _note(run, call, outcome.state, outcome.ended, outcome.reason, result, outcome.course)
 
 
-def given_up(run: RunCalls, begun: Begun) -> None:
-    """The handler waits for a call no longer."""
-    if (what := begun.call or begun.request) is None:
+def given_up(run: RunCalls, operation: Begun) -> None:
+    """Record that the handler has stopped waiting for a call."""
+    if (call := operation.call or operation.request) is None:
         return
-    known = _known(run, what)
-    # A run that follows the trail gives it up again, but the history wants the time of the first.
-    again = 0 < run.trail.at <= run.earlier.sights and (known is not None or run.came_to(begun))
-    if known is None or not (again or known.state == "done"):
-        runs_on = begun.call is not None and begun.call.kind is Kind.STEP and not begun.call.repeatable
-        _note(run, what, CANCELLED, 0 if again else read_clocks().wall, _RUNS_ON if runs_on else "")
+    known = _known(run, call)
+    # A replay abandons the call again, but the history should keep the original time.
+    replayed = 0 < run.trail.at <= run.earlier.sights and (known is not None or run.came_to(operation))
+    if known is None or not (replayed or known.state == "done"):
+        keeps_running = (
+            operation.call is not None and operation.call.kind is Kind.STEP and not operation.call.repeatable
+        )
+        _note(run, call, CANCELLED, 0 if replayed else read_clocks().wall, _RUNS_ON if keeps_running else "")
 
 
 def mishaps_of(top: RunCalls, *, over: bool) -> dict[Position, Step]:
-    """See `participant.agents.context.TurnRun.mishaps`."""
-    for run, begun in top.at_work() if over else ():
-        given_up(run, begun)
-    found = {} if top.order.trail is None else {**top.order.trail.mishaps}
-    for end in (finished_of(each) for each in top.inside if each.ended and each.reason != WITHDRAWN):
-        found[end.position] = followed(found.get(end.position), step_of(end, {}))
-    for run, begun in () if over else top.at_work():
-        if (what := begun.call or begun.request) is not None:
-            of, step = _shown(run, what, "open")
-            found[of] = followed(found.get(of), step)
-    return found
+    """Return a turn's records by position. If the turn is `over`, its pending calls count as abandoned."""
+    for run, operation in top.at_work() if over else ():
+        given_up(run, operation)
+    records = {} if top.order.trail is None else {**top.order.trail.mishaps}
+    for outcome in (finished_of(entry) for entry in top.inside if entry.ended and entry.reason != WITHDRAWN):
+        records[outcome.position] = followed(records.get(outcome.position), step_of(outcome, {}))
+    for run, operation in () if over else top.at_work():
+        if (call := operation.call or operation.request) is not None:
+            position, step = _shown(run, call, "open")
+            records[position] = followed(records.get(position), step)
+    return records
 
 
-def _known(run: RunCalls, what: Call | Envelope) -> Step | None:
-    trail = run.top.order.trail
-    return None if trail is None or not trail.mishaps else trail.mishaps.get(_shown(run, what, "")[0])
+def _known(run: RunCalls, call: Call | Envelope) -> Step | None:
+    history = run.top.order.trail
+    return None if history is None or not history.mishaps else history.mishaps.get(_shown(run, call, "")[0])
 
 
 def _note(
     run: RunCalls,
-    what: Call | Envelope,
+    call: Call | Envelope,
     state: str,
     at: int,
     reason: str,
     result: bytes = b"",
     course: Course | None = None,
 ) -> None:
-    """Write into the handler's own trail, since that of a step's function is not kept once the step has an end."""
+    """Store a record in the handler's replay history. A step's own history is discarded when the step finishes."""
     if run.keeps_history:
-        of, step = _shown(run, what, state)
-        step.ended, step.reason, step.result = at, reason, result
+        position, step = _shown(run, call, state)
+        step.ended = at
+        step.reason = reason
+        step.result = result
         if course is not None:
             step.course = replace(course, token=step.course.token if step.course else "")
-        if state == CANCELLED and not isinstance(what, Envelope):
-            known = _known(run, what)
+        if state == CANCELLED and not isinstance(call, Envelope):
+            known = _known(run, call)
             so_far = step.course or (known.course if known else None) or Course()
             step.course = so_far if so_far.how == IN_DOUBT else replace(so_far, how=GIVEN_UP)
-        run.top.trail.mishap(of, step)
+        run.top.trail.mishap(position, step)
         run.top.keep_soon(durable=False)
 
 
-def _shown(run: RunCalls, what: Call | Envelope, state: str) -> tuple[Position, Step]:
-    """A call without its end, and its position in the journal."""
-    if isinstance(what, Envelope):
-        began = run.began.get((CALL, "", 0, what.id), 0)
-        step = Step(CALL, what.type, 0, state, began, 0, "", b"", "", what.target, what.id)
-        return (CALL, what.type, 0, what.id), step
-    of, course = what.position, None if what.course is None else replace(what.course)
-    return of, Step(of[0], what.name, what.ordinal, state, run.began.get(of, 0), 0, what.shown, b"", "", course=course)
+def _shown(run: RunCalls, call: Call | Envelope, state: str) -> tuple[Position, Step]:
+    """Return a call's journal position, and a history record without an outcome."""
+    if isinstance(call, Envelope):
+        began = run.began.get((CALL, "", 0, call.id), 0)
+        step = Step(CALL, call.type, 0, state, began, 0, "", b"", "", call.target, call.id)
+        return (CALL, call.type, 0, call.id), step
+    position = call.position
+    course = None if call.course is None else replace(call.course)
+    return position, Step(
+        position[0], call.name, call.ordinal, state, run.began.get(position, 0), 0, call.shown, b"", "", course=course
+    )

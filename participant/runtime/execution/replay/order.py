@@ -1,18 +1,23 @@
-"""Hands a turn the ends of its calls and its own timers, in the order of its trail (`participant.agents.replay.history`).
+"""Delivers call outcomes and timer expirations to a handler, in the order of its replay history.
+
+A *call* is a step, question, agent call or durable sleep, identified by its *position*. A timer is an asyncio sleep
+(`PAUSE`) or timeout (`LIMIT`). `MARK` is the position of the turn's cancellation. A *lane* is the handler or one of its
+tasks, named the same in every run. See `participant.agents.replay.history` for the history itself.
 
 Rules:
-    * What has come is handed out in *batches*. The next batch waits until the turn's tasks have come to rest. A first
-      run does that, too, so a later one can repeat not only the order, but also what the handler did in between.
-    * A time limit is a batch of its own. To cancel what it limits may take more rounds of the loop in one run than in another.
-    * While the trail has sights ahead, only the next ones are handed out. A timer among them fires at once, since it has
-      run out before. All else is held back, so no time limit runs out that did not before.
-    * A limit that ran out is in the trail before any later step is. So a new one is held back, too, until the turn has
-      come to the steps that it had done.
-    * If something is held back, and the turn neither comes to the next sight nor has anything else to do, that sight
-      is passed over.
-    * A cancellation comes after all ends that are recorded, and before all that is new.
-    * The calls of strands that have not seen it are *held*. They go on only if the handler has nothing else to wait for.
-    * A handler that goes straight gets its ends at once.
+    * Events are delivered in *batches*. The next batch waits until all of the turn's tasks are idle. The first run does
+      this too, so a replay reproduces both the order and what the handler did between events.
+    * A timeout is a batch of its own, because the cancellation it causes can take a varying number of loop iterations.
+    * During replay, only the next recorded batch is delivered. A timer in it fires immediately, since it has expired
+      before. Everything else is held back, so no timeout fires that did not fire originally.
+    * An expired timeout is recorded before any later step. So a new timeout is also held back until the turn has
+      reached the steps that it ran before.
+    * If events are held back, and the turn neither reaches the next recorded event nor has anything else to do, that
+      event is skipped.
+    * A cancellation is delivered after all recorded outcomes and before any new one.
+    * Calls from tasks and threads that have not received the cancellation are *held*. They proceed only if the handler
+      has nothing else to wait for.
+    * A sequential handler gets its outcomes immediately.
 """
 
 from __future__ import annotations
@@ -37,16 +42,16 @@ if TYPE_CHECKING:
     from protocol.epochs.journal import Position
 
 _CALM_LOOKS: Final = 2
-"""Callbacks carry an end from one task to the next, and meanwhile no task can run. So one look is not enough."""
+"""Consecutive idle polls required. All tasks look idle while a callback passes a result from one to another."""
 _SPINS_MAX: Final = 200
-"""A task that never rests must not hold up the others."""
+"""Polls after which delivery proceeds anyway, so that a task that is never idle cannot block the others."""
 _TASKS_LOOKED_AT: Final = 256
 _TASKS_AT_REST_MAX: Final = 64
 _RANKED_MAX: Final = 64
-"""More recorded ends than this, whose order is not in the trail, are no race. They are handed out together."""
+"""If more recorded outcomes than this have no order in the history, they are not a race and form one batch."""
 _LOOK_SECONDS: Final = 0.02
 _LOOK_COUNTS_SECONDS_MAX: Final = 0.05
-"""If a look comes later, the process was frozen or overloaded. The turn could not use that time, so it costs no patience."""
+"""A longer gap between polls means the process was frozen or overloaded. The excess does not count as stuck time."""
 
 
 class Wait:
@@ -57,27 +62,30 @@ class Wait:
     def __init__(self, of: Position, seconds: float = 0.0) -> None:
         self.of = of
         self.seconds = seconds
-        """For which a timer is set."""
+        """A timer's duration."""
         self.give: Callable[[], None] | None = None
-        """Lets the handler go on; None: the call has not ended yet."""
+        """Delivers the outcome to the handler. None until the call has finished."""
         self.error = b""
-        """Its error, if the trail is to keep one."""
+        """The encoded error, if it belongs in the replay history."""
         self.parks = False
-        """It waits for a step that is left over, or has ended by parking the turn. That is no end for the trail."""
+        """Whether the call is blocked on an unmatched step, or has parked the turn. Neither is a replay event."""
         self.rank: int | None = None
-        """If its end is recorded, when that came among the others."""
+        """The completion order of its recorded outcome, if it has one."""
         self.racy = False
-        """No ledger keeps its end, so it may take longer the next time."""
+        """Whether the outcome is not kept in the effect ledger, so that the call may take longer in the next run."""
         self.limited = False
-        """It has a short time limit of its own, with which it races."""
+        """Whether the call races against a short timeout of its own."""
         self.task: asyncio.Task[Any] | None = None
-        """That awaits the call, while it is at work."""
+        """The task that awaits the call, while it is in progress."""
         self.released = False
-        """It was held, and may go on."""
+        """Whether the call was held by a cancellation and may now proceed."""
 
 
 class Unplaced(NamedTuple):
-    """A call that waits for the other lanes, with its three ways to a place. The first two return whether it has one."""
+    """A call that is not yet matched to a record, because another lane may be a better match.
+
+    The three matching strategies are tried in order. The first two return whether they assigned a position.
+    """
 
     lane: str
     if_equal: Callable[[], bool]
@@ -86,52 +94,53 @@ class Unplaced(NamedTuple):
 
 
 class Order:
-    """The order of one run of a turn.
+    """Sequences the events of one run of a turn.
 
     Args:
-        seen: Learns of new sights that could have come otherwise.
+        seen: Called with new events that were part of a race, and so have to be persisted.
     """
 
     def __init__(self, seen: Callable[[list[Sight]], None], loop: asyncio.AbstractEventLoop | None = None) -> None:
         self._seen = seen
         self.loop = loop or asyncio.get_running_loop()
         self.trail: Trail | None = None
-        """None: it has not been read yet."""
+        """The replay history, or None until it is loaded."""
         self.begun = 0
+        """The number of calls started in this run."""
         self.insists = False
-        """An end that is on its way is waited for however long it takes, since all that led to it has been the same."""
+        """Whether to wait indefinitely for an expected outcome, because everything leading up to it was identical."""
         self.busy = False
-        """Something will be handed out without any news from outside."""
+        """Whether a delivery is pending that needs no external event."""
         self.closed = False
         self.paused = False
-        """Nothing is handed out, because the handler has not begun yet or has ended. Its workspace is being seen to."""
+        """Suspends delivery while the agent's workspace is restored before the handler, or saved after it."""
         self.suspended = 0
-        """How many steps of this run, or nested in it, a drain holds back. Nothing is handed out meanwhile."""
+        """How many steps of this run, or nested in it, a drain holds back. Nothing is delivered meanwhile."""
         self.tasks: dict[asyncio.Task[Any], None] = {}
-        """The turn's tasks, but for those that are in a call."""
+        """The turn's tasks, except those that are awaiting a call."""
         self.calls: dict[Position, Wait] = {}
         self.timers: dict[Position, Wait] = {}
         self.unplaced: list[Unplaced] = []
         self.left: Mapping[Position, Made] = {}
-        """Calls of earlier runs to which this one has not come. Without any, no lane has a better right to a place."""
+        """Recorded calls that this run has not reached. If there are none, lanes do not compete for positions."""
         self.stalled: dict[asyncio.Future[None], Callable[[], bool]] = {}
-        """Each future ends when its condition holds, or when the turn has nothing else to do."""
+        """Each future resolves when its condition holds, or when the turn has nothing else to do."""
         self.at_rest: Callable[[], None] | None = None
-        """Called once, when no call is open and the tasks have come to rest, or when the order is closed."""
+        """Called once, when no call is open and all tasks are idle, or on `close`. Used by commits."""
         self.held: dict[asyncio.Future[None], Wait] = {}
         """Calls that wait because the turn is cancelled."""
         self.cancelled = False
-        """The handler has seen the cancellation."""
+        """Whether the handler has received the cancellation."""
         self._strands: Strands | None = None
         self._going_on: list[Callable[[], None]] = []
         self.unseen: Callable[[], set[Position]] = set
-        """The recorded ends that a cancelled turn has not seen, and the begun steps and the commit that it has not come to."""
+        """Returns the recorded outcomes, started steps and commit that a cancelled turn has yet to reach."""
         self.has_steps_left: Callable[[], bool] = bool
-        """Whether an earlier run has done steps to which this one has not come, with the same to go by."""
+        """Whether an earlier run with the same inputs ran steps that this run has not reached."""
         self.may_commit: Callable[[], bool] = bool
-        """Whether a cancelled turn had come past the commit that it waits for."""
+        """Whether an earlier run of a cancelled turn got past the pending commit."""
         self.steps_are_behind: Callable[[], bool] = bool
-        """Whether a cancellation is to wait for steps that are on their way to where they were."""
+        """Whether the cancellation must wait for steps that are still replaying their nested steps."""
         self._ready: dict[Position, Wait] = {}
         self._ranked: dict[Position, Wait] = {}
         self._pauses: defaultdict[str, int] = defaultdict(int)
@@ -142,19 +151,22 @@ class Order:
         self._alarm: asyncio.TimerHandle | None = None
         self._prune_at = _TASKS_LOOKED_AT
         self._added = 0
-        """How often a task has begun, or has come out of a call."""
+        """Counts task starts and returns from calls."""
         self.looks: Looks | None = None
-        """See `participant.state.in_step.HandlerAtRest`, also for the next two methods."""
+        """Detects state changes by steps while the handler is idle. See `participant.state.in_step.HandlerAtRest`."""
 
     @property
     def strands(self) -> Strands:
-        """What the handler has started. Most handlers start nothing."""
+        """The handler's child tasks and threads. Created lazily, since most handlers have none."""
         if self._strands is None:
             self._strands = Strands()
         return self._strands
 
     def rest(self) -> object:
-        """Two results are equal only if no code of the handler has run in between. Any thread may ask."""
+        """Return a value that stays equal only while no handler code runs, or None if some may be running.
+
+        Thread-safe.
+        """
         if not self.tasks:
             return self._added
         tasks = list(islice(self.tasks, _TASKS_AT_REST_MAX))
@@ -168,48 +180,49 @@ class Order:
         return any(map(waits_outside, list(self.tasks)))
 
     def lanes_at_work(self) -> set[str]:
-        """Lanes that pause, or wait for a thread or a socket of their own."""
+        """Return the lanes that are sleeping, or waiting for their own thread or socket."""
         outside = (lane for lane, task in self.strands.lanes.items() if task in self.tasks and waits_outside(task))
-        return {*outside, *(of[1] for of in self.timers if of[0] == PAUSE)}
+        return {*outside, *(position[1] for position in self.timers if position[0] == PAUSE)}
 
     # --- from the turn ------------------------------------------------------------------------------------------------
 
     def add_task(self, task: asyncio.Task[Any]) -> None:
-        """Count a task among those that must rest before the next batch."""
+        """Track a task that must be idle before the next batch is delivered."""
         self.tasks[task] = None
         self._added += 1
         if len(self.tasks) > self._prune_at:
             self.forget_ended_tasks()
 
     def forget_ended_tasks(self) -> None:
-        """Let go of them, and so of their results."""
-        self.tasks = {each: None for each in self.tasks if not each.done()}
+        """Drop references to finished tasks, so that their results can be freed."""
+        self.tasks = {task: None for task in self.tasks if not task.done()}
         self._prune_at = 2 * len(self.tasks) + _TASKS_LOOKED_AT
 
     def begin(self) -> int:
-        """The handler makes a call, which may rest on a race of its timers. Returns its number."""
+        """Count a new call and return its number. Any earlier timer race must now be persisted."""
         self.begun += 1
         if self._raced_early and self.trail is not None:
-            self.trail.due, self._raced_early = True, False
+            self.trail.due = True
+            self._raced_early = False
         return self.begun
 
     def open(self, wait: Wait) -> None:
-        """A call is awaited from now on."""
+        """Register a call that is now being awaited."""
         self.calls[wait.of] = wait
         if wait.rank is not None:
             self._ranked[wait.of] = wait
         self.changed()
 
     def passes(self, wait: Wait) -> bool:
-        """Whether a call that has ended may return at once, as nothing else goes on in the turn. If so, it was seen."""
-        trail = self.trail
-        if trail is None or len(self.calls) > 1 or self._ready or self.unplaced or self.stalled or self.at_rest:
+        """Fast path: if nothing else is happening in the turn, record the call's outcome and return True."""
+        history = self.trail
+        if history is None or len(self.calls) > 1 or self._ready or self.unplaced or self.stalled or self.at_rest:
             return False
         if self.tasks and not all(task.done() for task in self.tasks):
             return False
-        if not trail.ahead:
+        if not history.ahead:
             self._add([wait])
-        elif len(batch := trail.batch()) == 1 and batch[0].of == wait.of:
+        elif len(batch := history.batch()) == 1 and batch[0].of == wait.of:
             self._follow(batch[0], wait)
         else:
             return False
@@ -219,49 +232,51 @@ class Order:
         return True
 
     def ready(self, wait: Wait) -> None:
-        """A call has ended, or a timer has run out."""
+        """Queue a finished call or an expired timer for delivery."""
         self._ready[wait.of] = wait
         if not self._looks:
             self.wake()
 
     def drop(self, wait: Wait) -> None:
-        """Nobody waits for it any more."""
-        of = wait.of
-        for among in (self.calls, self.timers, self._ready, self._ranked):
-            if among and among.get(of) is wait:
-                del among[of]
+        """Unregister a call or timer that is no longer awaited."""
+        position = wait.of
+        for registry in (self.calls, self.timers, self._ready, self._ranked):
+            if registry and registry.get(position) is wait:
+                del registry[position]
 
     def changed(self) -> None:
-        """The turn has made or given up a call or a timer. That matters only if something is held back."""
+        """Poll again if anything is held back. Call this after starting or abandoning a call or timer."""
         held_back = self._ready or self.unplaced or self.stalled or self.held
         if held_back or self.at_rest or (self.trail and self.trail.ahead):
             self._calm = 0
             self.wake()
 
     def renew_patience(self) -> None:
-        """The time for which the turn has seemed stuck does not count."""
+        """Restart the timeout after which a stuck replay moves on."""
         self._stuck_since = None
 
-    def when_going_on(self, call: Callable[[], None]) -> None:
-        """Call when the handler has reacted to what it has just seen: its tasks rest again, or its run has ended."""
-        self._going_on.append(call)
+    def when_going_on(self, callback: Callable[[], None]) -> None:
+        """Run a callback once the handler has reacted to the latest event: its tasks are idle, or its run has ended."""
+        self._going_on.append(callback)
         self._calm = 0
         self.wake()
 
     def _have_gone_on(self) -> None:
-        calls, self._going_on = self._going_on, []
-        for call in calls:
-            call()
+        callbacks = self._going_on
+        self._going_on = []
+        for callback in callbacks:
+            callback()
 
     def wake(self) -> None:
-        """Look soon whether something can be handed out."""
+        """Schedule a poll for deliverable events."""
         if not self._looks and not self.closed:
             self._looks = self.busy = True
             self.loop.call_soon(self._look, context=contextvars.Context())
 
     def close(self) -> None:
         """Hold nothing back from now on. Tasks that outlive the turn, such as a library's, need their timers."""
-        self.closed, self.busy = True, False
+        self.closed = True
+        self.busy = False
         if self._alarm is not None:
             self._alarm.cancel()
         if self.at_rest is not None:
@@ -271,21 +286,26 @@ class Order:
         self._give_all()
 
     def begin_anew(self, seen: Callable[[list[Sight]], None]) -> None:
-        """Serve the turn after a commit. The handler's tasks and timers go on."""
-        self._seen, self.trail, self.begun, self._stuck_since = seen, None, 0, None
+        """Reset for the turn that follows a commit. The handler's tasks and timers carry over."""
+        self._seen = seen
+        self.trail = None
+        self.begun = 0
+        self._stuck_since = None
         self.insists = self._strayed = self._raced_early = False
-        self.has_steps_left, self.left = bool, {}
+        self.has_steps_left = bool
+        self.left = {}
         self._pauses.clear()
         self._ready.pop(MARK, None)
         self._give_all()
 
     def _give_all(self) -> None:
-        ready, self._ready = self._ready, {}
+        ready = self._ready
+        self._ready = {}
         for wait in ready.values():
             assert wait.give is not None, "it is ready"
             self.loop.call_soon(wait.give)
 
-    # --- handing out --------------------------------------------------------------------------------------------------
+    # --- delivery -----------------------------------------------------------------------------------------------------
 
     def _look(self) -> None:
         self._looks = False
@@ -295,11 +315,13 @@ class Order:
             self.busy = False
             return
         if self._spins < _SPINS_MAX and not self.rests():
-            self._calm, self._spins = 0, self._spins + 1
+            self._calm = 0
+            self._spins = self._spins + 1
         elif self._calm < _CALM_LOOKS and self._spins < _SPINS_MAX:
             self._calm += 1
         else:
-            self.busy, self._spins = False, 0
+            self.busy = False
+            self._spins = 0
             if self.looks is not None:
                 self.looks.look()
             if self._going_on:
@@ -310,60 +332,63 @@ class Order:
         self.wake()
 
     def rests(self) -> bool:
-        """Whether all tasks wait."""
-        rests = True
+        """Whether all tasks are blocked on a future."""
+        idle = True
         for task in list(islice(self.tasks, _TASKS_LOOKED_AT)):
             # Nothing public tells whether a task waits. anyio reads this attribute, too.
             waiter = getattr(task, "_fut_waiter", None)
             if waiter is None or waiter.done():
-                rests = False
+                idle = False
                 if task.done():
                     del self.tasks[task]
-        return rests
+        return idle
 
-    def _hand_out(self, trail: Trail) -> bool:
-        """Let some of the turn go on. Returns False if none of it can yet."""
+    def _hand_out(self, history: Trail) -> bool:
+        """Deliver the next batch or unblock a call. Return whether to keep polling."""
         if self._unstall(condition=True):
             return True
         if MARK in self._ready and self.steps_are_behind():
-            return self._when_stuck(trail, self._leave_steps_behind, expects=True)
+            return self._when_stuck(history, self._leave_steps_behind, expects=True)
         if self.at_rest and not (self.calls or self.unplaced) and (MARK not in self._ready or self.may_commit()):
-            at_rest, self.at_rest = self.at_rest, None
-            at_rest()
+            callback = self.at_rest
+            self.at_rest = None
+            callback()
             return False
-        if trail.ahead:
-            return self._next_of(trail)
+        if history.ahead:
+            return self._next_of(history)
         if self._ranked:
-            # The turn may have seen these, and died before it wrote that down. They come before all that is new.
-            if not all(of in self._ready for of in self._ranked):
+            # An earlier run may have received these and crashed before recording that, so they precede new events.
+            if not all(position in self._ready for position in self._ranked):
                 return False
-            self._stuck_since = self._stuck_since if self._strayed else None
+            if not self._strayed:
+                self._stuck_since = None
             ranked = sorted(self._ranked.values(), key=lambda wait: wait.rank or 0)
             return self._give_new(ranked if len(ranked) > _RANKED_MAX else ranked[:1])
         if self.unplaced:
-            return self._when_stuck(trail, self.place)
+            return self._when_stuck(history, self.place)
         if self._ready:
-            return self._give_cancelled(trail) if MARK in self._ready else self._give_next(trail)
-        return bool(self.stalled) and self._when_stuck(trail, partial(self._unstall, condition=False))
+            return self._give_cancelled(history) if MARK in self._ready else self._give_next(history)
+        return bool(self.stalled) and self._when_stuck(history, partial(self._unstall, condition=False))
 
     def _leave_steps_behind(self) -> bool:
         self.steps_are_behind = bool
         return True
 
     def _end_holding(self) -> bool:
-        """Let the held calls go on if the handler waits for their strands, as through ``asyncio.shield``."""
+        """Release the held calls if the handler is waiting for their tasks, for example through ``asyncio.shield``."""
         if not (self.held and self.cancelled) or self._ready or self.unplaced or self.trail is None:
             return False
-        pauses = any(of[0] == PAUSE and of in self.trail.ahead for of in self.timers)
-        if pauses or not all(self.strands.is_unaware(wait.task) for wait in self.calls.values()):
-            if not self.stalled:  # such a call waits for the same clock
+        replays_sleep = any(position[0] == PAUSE and position in self.trail.ahead for position in self.timers)
+        if replays_sleep or not all(self.strands.is_unaware(wait.task) for wait in self.calls.values()):
+            if not self.stalled:  # stalled calls share this timeout
                 self._stuck_since = None
             return False
-        # A handler that commits has tidied up. The calls belong to the turn that ends, so they are cancelled.
+        # A handler that commits has finished its cleanup. The held calls belong to the ending turn, so cancel them.
         return self._release(cancel=True) if self.at_rest else self._when_stuck(self.trail, self._release)
 
     def _release(self, *, cancel: bool = False) -> bool:
-        held, self.held = self.held, {}
+        held = self.held
+        self.held = {}
         for future, wait in held.items():
             if cancel and wait.task is not None:
                 wait.task.cancel()
@@ -372,92 +397,108 @@ class Order:
                 future.set_result(None)
         return True
 
-    def _give_next(self, trail: Trail) -> bool:
+    def _give_next(self, history: Trail) -> bool:
+        """Deliver new events. A timeout waits until the run has reached the steps of earlier runs."""
         ready = self._ready.values()
         if batch := list(takewhile(lambda wait: wait.of[0] != LIMIT, ready)):
             return self._give_new(batch)
-        run_out = partial(self._give_new, [next(iter(ready))])
+        fire_timeout = partial(self._give_new, [next(iter(ready))])
         if self._strayed or not self.has_steps_left():
-            return run_out()
+            return fire_timeout()
         if others := [wait for wait in ready if wait.of[0] != LIMIT]:
             return self._give_new(others)
-        return self._when_stuck(trail, run_out)
+        return self._when_stuck(history, fire_timeout)
 
-    def _give_cancelled(self, trail: Trail) -> bool:
-        cancel, unseen = partial(self._give_new, [self._ready[MARK]]), self.unseen()
+    def _give_cancelled(self, history: Trail) -> bool:
+        """Deliver the cancellation, after any recorded outcomes that the handler has yet to receive."""
+        cancel = partial(self._give_new, [self._ready[MARK]])
+        unseen = self.unseen()
         if not unseen:
             return cancel()
         if others := [wait for wait in self._ready.values() if wait.of != MARK]:
             return self._give_new(others)
-        expects = any(of in unseen or wait.racy for of, wait in self.calls.items() if not wait.parks)
-        return self._when_stuck(trail, cancel, expects=expects)
+        expects = any(position in unseen or wait.racy for position, wait in self.calls.items() if not wait.parks)
+        return self._when_stuck(history, cancel, expects=expects)
 
-    def _next_of(self, trail: Trail) -> bool:
-        batch = trail.batch()
-        waits = [self._ready.get(sight.of) or self._same_timer(sight) for sight in batch]
-        missing = [sight for sight, wait in zip(batch, waits, strict=True) if wait is None]
+    def _next_of(self, history: Trail) -> bool:
+        """Deliver the next recorded batch, once all its events are available."""
+        batch = history.batch()
+        waits = [self._ready.get(event.of) or self._same_timer(event) for event in batch]
+        missing = [event for event, wait in zip(batch, waits, strict=True) if wait is None]
         if not missing and (self._strayed or self.begun >= batch[0].begun):
-            for sight, wait in zip(batch, waits, strict=True):
+            for event, wait in zip(batch, waits, strict=True):
                 assert wait is not None, "none is missing"
-                self._follow(sight, wait)
+                self._follow(event, wait)
                 self._give(wait)
             return True
         if not (self._ready or self.unplaced or self.stalled):
             return False  # nothing is held back, so the turn may take its time
-        coming = [self.calls[sight.of] for sight in missing if sight.of in self.calls]
-        if self.stalled and any(wait.parks for wait in coming):
-            # The next sight is that of a renamed step, so the other lanes can come no further before it is decided.
-            return self._when_stuck(trail, partial(self._unstall, condition=False))
-        coming = [wait for wait in coming if not wait.parks]
-        if any(self.insists or wait.rank is not None for wait in coming):
+        expected = [self.calls[event.of] for event in missing if event.of in self.calls]
+        if self.stalled and any(wait.parks for wait in expected):
+            # The next event belongs to a renamed step, so no other lane can advance until that step is resolved.
+            return self._when_stuck(history, partial(self._unstall, condition=False))
+        expected = [wait for wait in expected if not wait.parks]
+        if any(self.insists or wait.rank is not None for wait in expected):
             return False
-        return self._catch_up(trail, missing, expects=bool(coming) or any(each.of in self.timers for each in missing))
+        return self._catch_up(
+            history, missing, expects=bool(expected) or any(event.of in self.timers for event in missing)
+        )
 
-    def _catch_up(self, trail: Trail, missing: list[Sight], *, expects: bool) -> bool:
+    def _catch_up(self, history: Trail, missing: list[Sight], *, expects: bool) -> bool:
+        """Advance the lanes that should produce the missing events, or skip those events if the turn is stuck."""
         from participant.agents.replay.catch_up import lanes_behind, pauses_in_the_way
 
-        behind = lanes_behind([sight.of for sight in missing], self.left)
-        if any(each.of in self.left for each in missing) and any(each.lane in behind for each in self.unplaced):
-            return self._when_stuck(trail, partial(self.place, behind))
-        # A limit may cancel the call that has no place. So it goes first, and so does a pause before it that is left out.
-        only_timers = bool(missing) and all(each.of[0] == PAUSE or each.of in self.timers for each in missing)
-        pauses = pauses_in_the_way(self.timers, behind, trail.ahead, only_own=only_timers or bool(self.unplaced))
+        behind = lanes_behind([event.of for event in missing], self.left)
+        if any(event.of in self.left for event in missing) and any(call.lane in behind for call in self.unplaced):
+            return self._when_stuck(history, partial(self.place, behind))
+        # A timeout may cancel the unmatched call, so it goes first. So does a preceding sleep that this run omits.
+        only_timers = bool(missing) and all(event.of[0] == PAUSE or event.of in self.timers for event in missing)
+        pauses = pauses_in_the_way(self.timers, behind, history.ahead, only_own=only_timers or bool(self.unplaced))
         if self.unplaced and not only_timers:
-            return self._when_stuck(trail, self.place, only=pauses)
-        return self._when_stuck(trail, partial(self._stray, trail, missing), expects=expects, only=pauses)
+            return self._when_stuck(history, self.place, only=pauses)
+        return self._when_stuck(history, partial(self._stray, history, missing), expects=expects, only=pauses)
 
-    def _stray(self, trail: Trail, missing: list[Sight]) -> bool:
-        # A pause that the handler has left out this time is no other way.
-        self._strayed = self._strayed or not missing or any(sight.of[0] != PAUSE for sight in missing)
-        trail.pass_over(missing)
+    def _stray(self, history: Trail, missing: list[Sight]) -> bool:
+        # Omitting a sleep does not count as divergence.
+        self._strayed = self._strayed or not missing or any(event.of[0] != PAUSE for event in missing)
+        history.pass_over(missing)
         return True
 
-    def _same_timer(self, sight: Sight) -> Wait | None:
-        """The timer of a sight, if it may fire before its time. A limit of another length may be another limit."""
-        wait = self.timers.get(sight.of)
-        if wait is None or (sight.of[0] == LIMIT and abs(wait.seconds - sight.seconds) > 0.005 + sight.seconds / 10):
+    def _same_timer(self, event: Sight) -> Wait | None:
+        """Return the timer for a recorded event, if it may fire early. A timeout must have about the same duration."""
+        wait = self.timers.get(event.of)
+        if wait is None or (event.of[0] == LIMIT and abs(wait.seconds - event.seconds) > 0.005 + event.seconds / 10):
             return None
         return wait
 
     def _when_stuck(
-        self, trail: Trail, go_on: Callable[[], bool], *, expects: bool = False, only: list[Position] | None = None
+        self, history: Trail, fallback: Callable[[], bool], *, expects: bool = False, only: list[Position] | None = None
     ) -> bool:
-        """Go on if the turn has nothing else to do. Tasks that sleep or do I/O of their own are waited for, for a while."""
-        # A call without a place may have won against a pause, which must not end before it.
+        """Run the fallback once the turn has nothing else to do, or has been stuck for `REPLAY_PATIENCE_SECONDS`.
+
+        Tasks that sleep or do their own I/O count as having something to do. `expects` means that a recorded outcome is
+        on its way. `only` limits which sleeps may finish meanwhile.
+        """
+        # An unmatched call may have won a race against a sleep, which then must not finish first.
         if only is None:
-            only = [] if self.unplaced else [of for of in self.timers if of[0] == PAUSE and of not in trail.ahead]
-        pauses = [self.timers[of] for of in only]
+            only = (
+                []
+                if self.unplaced
+                else [position for position in self.timers if position[0] == PAUSE and position not in history.ahead]
+            )
+        sleeps = [self.timers[position] for position in only]
         now = self.loop.time()
-        lost, self._looked_at = max(0.0, now - self._looked_at - _LOOK_COUNTS_SECONDS_MAX), now
-        self._stuck_since = now if self._stuck_since is None else self._stuck_since + lost
+        frozen_seconds = max(0.0, now - self._looked_at - _LOOK_COUNTS_SECONDS_MAX)
+        self._looked_at = now
+        self._stuck_since = now if self._stuck_since is None else self._stuck_since + frozen_seconds
         if now - self._stuck_since >= REPLAY_PATIENCE_SECONDS:
-            return go_on()
-        # A pause may have lost its race against the call that is expected.
-        if not expects and (over := [wait for wait in pauses if wait.of in self._ready]):
-            return self._give_new(over)
+            return fallback()
+        # A sleep may have lost its race against the call that is expected.
+        if not expects and (expired := [wait for wait in sleeps if wait.of in self._ready]):
+            return self._give_new(expired)
         lanes_may_come = bool(self.left) or not self.unplaced
-        if not (expects or pauses or (lanes_may_come and self.strands.work_outside(list(self.tasks)))):
-            return go_on()
+        if not (expects or sleeps or (lanes_may_come and self.strands.work_outside(list(self.tasks)))):
+            return fallback()
         self.busy = True
         if self._alarm is not None:
             self._alarm.cancel()
@@ -465,10 +506,11 @@ class Order:
         return False
 
     def place(self, lanes: Container[str] | None = None) -> bool:
-        """Give their places to the calls that wait for the other lanes. With `lanes`, only those may guess."""
-        unplaced, self.unplaced = self.unplaced, []
-        unplaced = [each for each in unplaced if not each.if_equal()]
-        for call in [each for each in unplaced if not each.if_alike()]:
+        """Assign positions to the unmatched calls, best matches first. With `lanes`, only those lanes may guess."""
+        unplaced = self.unplaced
+        self.unplaced = []
+        unplaced = [pending for pending in unplaced if not pending.if_equal()]
+        for call in [pending for pending in unplaced if not pending.if_alike()]:
             if lanes is None or call.lane in lanes:
                 call.at_last()
             else:
@@ -476,20 +518,20 @@ class Order:
         return True
 
     def _unstall(self, *, condition: bool) -> bool:
-        over = [future for future, holds in self.stalled.items() if not condition or holds()]
-        for future in over:
+        unblocked = [future for future, holds in self.stalled.items() if not condition or holds()]
+        for future in unblocked:
             del self.stalled[future]
             if not future.done():
                 future.set_result(None)
-        return bool(over)
+        return bool(unblocked)
 
-    def _follow(self, sight: Sight, wait: Wait) -> None:
-        assert self.trail is not None, "it has the sight"
-        if wait.parks or bool(sight.error) == bool(wait.error):
-            self.trail.follow(sight)
+    def _follow(self, event: Sight, wait: Wait) -> None:
+        assert self.trail is not None, "the event comes from the history"
+        if wait.parks or bool(event.error) == bool(wait.error):
+            self.trail.follow(event)
         else:
-            # The call has ended otherwise this time, as one does whose record is in another effect ledger.
-            self.trail.pass_over([sight])
+            # The outcome differs this time, for example because its record is in another effect ledger.
+            self.trail.pass_over([event])
             self._add([wait])
         if not self._strayed:
             self._stuck_since = None
@@ -506,14 +548,17 @@ class Order:
         wait.give()
 
     def _add(self, waits: Iterable[Wait]) -> None:
-        assert self.trail is not None, "nothing is handed out before it is read"
-        joins, raced_sights, due = False, [], self.trail.due
+        """Append a batch to the replay history, and report the events whose order could differ in another run."""
+        assert self.trail is not None, "the history is loaded before any delivery"
+        same_batch = False
+        raced_events = []
+        due = self.trail.due
         for wait in waits:
             kind, lane = wait.of[:2]
             if wait.parks:
                 continue
             if kind in {PAUSE, LIMIT}:
-                # A lane that polls for hours would fill the trail.
+                # A lane that polls for hours would fill the history.
                 self._pauses[lane] += 1
                 if self._pauses[lane] > PAUSES_RECORDED_MAX or len(self.trail.sights) >= SIGHTS_MAX:
                     continue
@@ -523,15 +568,20 @@ class Order:
                 # A call that is not yet matched with one of an earlier run is open, too, and may end first next time.
                 others = len(self.calls) > 1 or bool(self.unplaced)
                 raced = bool(wait.error) or others or (wait.racy and (wait.limited or bool(self.timers)))
-                # A lane that pauses may come to its own next step earlier the next time.
-                raced = raced or wait.of is MARK or (bool(self.timers) and any(of[0] == PAUSE for of in self.timers))
-            sight = Sight(wait.of, self.begun, raced, joins, wait.error, wait.seconds)
-            self.trail.add(sight)
-            joins = True
+                # A sleeping lane may reach its next step sooner in another run.
+                raced = (
+                    raced
+                    or wait.of is MARK
+                    or (bool(self.timers) and any(position[0] == PAUSE for position in self.timers))
+                )
+            event = Sight(wait.of, self.begun, raced, same_batch, wait.error, wait.seconds)
+            self.trail.add(event)
+            same_batch = True
             if raced:
-                raced_sights.append(sight)
-        if raced_sights and not self.begun and raced_sights[0].of is not MARK:
-            # Most such turns never make a call, and then need no page.
-            self.trail.due, self._raced_early = due, True
-        elif raced_sights:
-            self._seen(raced_sights)
+                raced_events.append(event)
+        if raced_events and not self.begun and raced_events[0].of is not MARK:
+            # Most such turns never make a call, so defer persisting the race until `begin`.
+            self.trail.due = due
+            self._raced_early = True
+        elif raced_events:
+            self._seen(raced_events)

@@ -1,4 +1,16 @@
-"""One run of a turn: reads what earlier runs have left, and leads each step, question and call to its end."""
+"""One execution ("run") of a handler: loads the records of earlier runs, and drives each call to its outcome.
+
+A turn runs again after a crash, rollback or failure. Each call (step, question, agent call or sleep) is then matched to
+its record, and `Order` delivers the outcomes in their original order. A step with nested steps has a run of its own.
+
+Terms:
+    * The *journal* holds a turn's finished calls, and rolls back with the agent. The *effect ledger* records steps
+      durably, and never rolls back. The *replay history* is the order of events, written to both in *pages*.
+    * A *position* identifies a call within its turn. `MARK` is the position of the turn's cancellation.
+    * A *lane* is the handler or one of its tasks, named the same in every run.
+    * A step is *unmatched* if an earlier run executed it and this run has not reached it.
+    * A *parked* turn waits for an operator's decision about a step.
+"""
 
 from __future__ import annotations
 
@@ -56,43 +68,43 @@ if TYPE_CHECKING:
 log = logging.getLogger("cleancut.participant.turns")
 
 _SWALLOWED_MAX: Final = 100
-"""A handler that catches its parking so often is cancelled, or a loop of its own would never end."""
+"""A handler that catches `Parking` this often is cancelled, since its retry loop might never end."""
 _NO_MATCHES: Final = Matcher((), by_order=True)
-"""Until the trail is read."""
+"""Placeholder until the replay history is loaded."""
 _TIDYING: Final = " tidying"
-"""Ends the lane of a call after the cancellation. So a refund never counts as a changed form of a step from before."""
+"""Lane suffix for cleanup calls after a cancellation, so that a refund is never matched to an earlier step."""
 _NOWHERE: Final[Position] = ("", "", 0, b"")
 _COMMIT: Final[Position] = ("commit", "", 0, b"")
 
 
 class TrailLedger(Protocol):
-    """What a run needs of the effect ledger."""
+    """The effect ledger operations that a run needs."""
 
     remote: bool
-    """It is asked over a network."""
+    """Whether the ledger is accessed over a network."""
 
     def incarnation(self) -> int:
-        """The cluster's, now."""
+        """Return the cluster's current incarnation (rollback generation)."""
         ...
 
     def earlier(self, host: AgentHost, message: bytes) -> list[Entry] | None:
-        """Entries that runs of this turn have left before a crash or rollback; None: they are still being read."""
+        """Return this turn's entries from before a crash or rollback, or None while they are loading."""
         ...
 
     async def wait_earlier(self, host: AgentHost, message: bytes) -> None:
-        """Wait until `earlier` can tell."""
+        """Wait until `earlier` has a result."""
         ...
 
     def when_read(self, host: AgentHost, message: bytes, call: Callable[[], None]) -> None:
-        """Call when `earlier` can tell."""
+        """Run a callback once `earlier` has a result."""
         ...
 
     async def keep(self, context: Context, trail: Trail, *, durable: bool) -> None:
-        """Write a page, if one is due. Without `durable` it is safe once a later claim is."""
+        """Write a history page if one is due. Without `durable`, it becomes durable with the next step's claim."""
         ...
 
     def keep_soon(self, context: Context, trail: Trail, *, durable: bool) -> None:
-        """The same in a while, unless a claim has taken the page along by then."""
+        """Schedule `keep`, unless a step's claim writes the page first."""
         ...
 
 
@@ -108,7 +120,7 @@ class _CodeVersions(dict[str, int]):
 
 
 class Run:
-    """See `participant.agents.context.TurnRun`. It is made when the handler first starts a task, sets a timer or calls."""
+    """Implements `participant.agents.context.TurnRun`. Created at the handler's first task, timer or call."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
@@ -118,72 +130,75 @@ class Run:
         self.order: Order = Order(self._seen, run_of(top_of(context)).order.loop if context.within else None)
         self.matcher = _NO_MATCHES
         self.has_past = False
-        """An earlier run may have left something."""
+        """Whether an earlier run may have left records."""
         self.handler: asyncio.Task[Any] | None = None
         self.step: StepCall | None = None
-        """Of a step's run: the task that calls its function, and the step."""
+        """In a step's run, the step. `handler` is then the task that calls its function."""
         self.earlier = Earlier()
         self._attempt = Attempt()
         self._has_later_turns: bool | None = None
         self.undone = False
-        """See `TurnRun`."""
+        """Whether the run has failed or was abandoned."""
         self.too_early = False
-        """The handler has asked for something that the effect ledger may have, before that was read."""
-        self.tokens, self.began = self.earlier.tokens, self.earlier.began
-        """See `Earlier`. This run adds the times of its own calls."""
+        """Whether the handler needed a recorded value before the effect ledger was loaded. The turn is then rerun."""
+        self.tokens = self.earlier.tokens
+        self.began = self.earlier.began
+        """Step ids and start times by position. This run adds the start times of its own calls."""
         self.cancellation: Cancellation | None = None
         self._ending: set[asyncio.Task[Any]] = set()
-        """Tasks of steps and questions that were given up."""
+        """Tasks of abandoned steps and questions that have not finished yet."""
         self.inside: list[Entry] = []
-        """Of a handler's run: what earlier runs have done inside its steps. The journal may never get these."""
+        """Top-level run only: ledger entries of earlier runs' nested steps, which may never reach the journal."""
         self.before: Before | None = None
-        """Of a handler's run. All steps that a crash has cut off share this reading."""
+        """Top-level run only: a cached summary of earlier nested steps, shared by all interrupted steps."""
         self._unread: list[Begun] = []
         self._keyed: defaultdict[Position, int] = defaultdict(int)
         self._followed: dict[Position, Begun | None] = {}
-        """Old steps that seem to be renamed, each with the new step if a person is still to decide about the two."""
+        """Recorded steps that appear renamed -> the new step, if an operator still has to decide about the pair."""
         self._lent: dict[Position, tuple[Begun, Position]] = {}
-        """Old steps whose place in the trail a new step has taken: that step, and its own place."""
+        """Recorded positions that a new step has borrowed -> that step and its original position."""
         self._versions: _CodeVersions = self.top._versions if context.within else _CodeVersions(host)  # noqa: SLF001 - a run, too
         self._heard: dict[int, None] = {}
-        """Each value that `Traits.heard` has had in this run."""
+        """Successive checksums of the message and the replies received in this run (`Traits.heard`)."""
         self._swallowed = 0
         self._reads_later = self._over = False
         self._past = host.past
         self.follows = False
-        """The handler has come here through a commit, and not from its top."""
+        """Whether this run continues from a commit, rather than from the start of the handler."""
         self.has_threads = False
         self.last_call = b""
-        """The id of the newest request to another agent, also of one that was sent inside a step."""
+        """The id of the latest request to another agent, including requests sent inside steps."""
         self.commits = False
         """The turn is ending with `Context.commit`."""
         self.inner: dict[Context, Callable[[], None]] = {}
-        """Of the steps that are taking steps themselves. Each has a function that cuts it off."""
+        """The contexts of running steps with nested steps -> a function that interrupts the step."""
         self.have_run: set[str] = set()
-        """Of a handler's run: the tokens of steps that have taken steps before. Others need not search the journal."""
+        """Top-level run only: ids of steps that ran nested steps before. Other steps skip the journal search."""
 
     def after_commit(self) -> None:
-        """The turn has ended with `Context.commit`. The next run gets the order, which has the handler's tasks and timers."""
+        """Create the run that follows `Context.commit`. It inherits the sequencer, with its tasks and timers."""
         host = self._host
-        # What has followed from the answers to calls is in the state now.
+        # The committed state depends on the replies received, so fold them into the agent's history digest.
         host.past = crc32(next(reversed(self._heard)).to_bytes(4, "big"), host.past)
         run = self._context.run = Run(self._context)
-        run.follows, run.has_threads = True, self.has_threads
+        run.follows = True
+        run.has_threads = self.has_threads
         run.order, self.order = self.order, run.order
-        self.order.trail, self.order.closed = run.order.trail, True
+        self.order.trail = run.order.trail
+        self.order.closed = True
         run.order.begin_anew(run._seen)
         if self.cancelled:
             run.cancel(seen=True)
 
     def go_on(self) -> None:
-        """The turn after a commit has begun. Timers from before it may race, and the trail says which comes first."""
+        """Resume after a commit. If timers from before it may race, load the history that orders them."""
         if len(self.order.timers) > 1:
             self.read()
 
     # --- reading ------------------------------------------------------------------------------------------------------
 
     def read(self) -> Trail | None:
-        """The turn's trail; None: the effect ledger is still being read."""
+        """Load and return the replay history. Return None while the effect ledger is still loading."""
         if self.order.trail is None:
             context = self._context
             context.calls = context.calls or TurnSteps()
@@ -191,7 +206,7 @@ class Run:
             if entries is not None:
                 self._read(self._host.journals.get(context.turn_id, {}), entries)
             elif self._ledger is not None and not self._reads_later:
-                # The calls that wait for the trail may be given up, and the turn's timers wait for it, too.
+                # Do not rely on waiting calls to finish the load: they may be abandoned, and timers need it too.
                 self._reads_later = True
                 self._ledger.when_read(self._host, context.turn_id, self._read_if_open)
         return self.order.trail
@@ -203,58 +218,64 @@ class Run:
 
     @property
     def trail(self) -> Trail:
-        """The same, once it is read."""
+        """The replay history, which must already be loaded."""
         assert self.order.trail is not None, "a call waits until it is read"
         return self.order.trail
 
     def _read(self, journal: dict[Position, FinishedStep], entries: list[Entry]) -> None:
-        failures, turn = self._context.attempt - 1, self._host.turn
+        failures = self._context.attempt - 1
+        turn = self._host.turn
         self._heard[0 if turn is None else crc32(turn.envelope.body)] = None
         within = self._context.within
         self.has_past = bool(journal or entries) and (not within or within in self.top.have_run)
         if self.has_past:
             if not within:
-                self.have_run = {step_around(each[1]) for each in journal} | {
-                    step_around(each.name) for each in entries
-                }
-                # The turn may not come to these again, if the step around them has its end.
-                self.calls.tokens.update((each.token, None) for each in entries if step_around(each.name))
-                self.inside = [each for each in entries if step_around(each.name) and each.kind is not Kind.TRAIL]
+                self.have_run = {step_around(position[1]) for position in journal}
+                self.have_run.update(step_around(entry.name) for entry in entries)
+                # The turn will not reach these again if their enclosing step has a recorded outcome.
+                self.calls.tokens.update((entry.token, None) for entry in entries if step_around(entry.name))
+                self.inside = [entry for entry in entries if step_around(entry.name) and entry.kind is not Kind.TRAIL]
             journal = {position: step for position, step in journal.items() if step_around(step.name) == within}
             entries = [
-                each for each in entries if step_around(each.name) == within and each.state is not State.RELEASED
+                entry for entry in entries if step_around(entry.name) == within and entry.state is not State.RELEASED
             ]
-            self.earlier, trail, self.matcher = read_earlier(
+            self.earlier, history, self.matcher = read_earlier(
                 self._context.turn_id, journal, entries, failures, self._past
             )
-            self.tokens, self.began = self.earlier.tokens, self.earlier.began
+            self.tokens = self.earlier.tokens
+            self.began = self.earlier.began
             self.order.insists = any(
-                (made.traits.past, made.traits.failures) == (self._past, trail.failures) for made in trail.calls
+                (record.traits.past, record.traits.failures) == (self._past, history.failures)
+                for record in history.calls
             )
             self.order.left = self.matcher.left
             self.order.has_steps_left = lambda: any(True for _ in self.left_over())
-            # Pages of an undone turn go when this run commits. If a crash loses that commit, only a page of its own returns.
+            # Pages from before a rollback are dropped when this run commits. If a crash loses that commit, only pages
+            # of the current incarnation are recovered, so write one.
             pages = {entry.incarnation for entry in entries if entry.kind is Kind.TRAIL}
-            trail.due |= self._ledger is not None and bool(pages) and self._ledger.incarnation() not in pages
+            history.due |= self._ledger is not None and bool(pages) and self._ledger.incarnation() not in pages
         else:
-            trail, self.matcher = Trail([], [], failures, self._past), Matcher((), by_order=True)
-        self.order.trail = trail
-        trail.turn_id, trail.name = self._context.turn_id, in_step("", self._context.within)
-        if MARK in trail.ahead:
-            self.cancel()  # the order may still be on its way
+            history = Trail([], [], failures, self._past)
+            self.matcher = Matcher((), by_order=True)
+        self.order.trail = history
+        history.turn_id = self._context.turn_id
+        history.name = in_step("", self._context.within)
+        if MARK in history.ahead:
+            self.cancel()  # the cancellation request may not have arrived again yet
             if self.cancellation is not None:
                 self.cancellation.was_seen = True
-        unread, self._unread = self._unread, []
-        for begun in unread:
-            self._place(begun)
+        unread = self._unread
+        self._unread = []
+        for operation in unread:
+            self._place(operation)
         self.order.changed()
 
     def is_behind(self) -> bool:
-        """Whether an earlier run has made steps or questions to which this one has not come, or calls and this one none."""
+        """Whether recorded steps or questions remain, or an earlier run called or slept and this one has not yet."""
         if self.matcher.left or self.order.begun:
             return bool(self.matcher.left)
         return self.trail.has_slept() or any(
-            each[0] == CALL for each in self._host.journals.get(self.trail.turn_id, ())
+            position[0] == CALL for position in self._host.journals.get(self.trail.turn_id, ())
         )
 
     def left_over(self, call: Call | None = None, *, after_failures: bool = False) -> Iterator[Made]:
@@ -264,337 +285,359 @@ class Run:
         of its steps could be an old one through another function. With `after_failures`, all steps count that a failed
         attempt has finished.
         """
-        trail = self.trail
+        history = self.trail
 
-        def counts(made: Made) -> bool:
-            other = None if call is None else self._followed.get(made.position)
+        def counts(record: Made) -> bool:
+            other = None if call is None else self._followed.get(record.position)
             if other is not None and other.call is not call and self.order.calls.get(other.of) is other:
                 return False
-            traits = made.traits
-            same = traits.past == self._past and traits.heard in self._heard
-            changed = not self.is_current(traits) or (call is not None and is_twin(made, call))
-            stands = after_failures and made.position in self.earlier.ranks and made.position not in self.earlier.failed
-            if traits.failures != trail.failures and not stands:
-                # Steps inside a step that is done again get new tokens.
+            traits = record.traits
+            same_input = traits.past == self._past and traits.heard in self._heard
+            changed = not self.is_current(traits) or (call is not None and is_twin(record, call))
+            succeeded = (
+                after_failures and record.position in self.earlier.ranks and record.position not in self.earlier.failed
+            )
+            if traits.failures != history.failures and not succeeded:
+                # Nested steps get new ids when their enclosing step runs again, so they would be repeated.
                 harmless = traits.harmless and not self.top.have_run - {""}
                 return changed and not harmless
-            begun = made.position in self.earlier.ranks or made.position in self.tokens
-            return begun and (same or changed)
+            started = record.position in self.earlier.ranks or record.position in self.tokens
+            return started and (same_input or changed)
 
         return self.matcher.left_over(counts)
 
     def has_unversioned_records(self) -> bool:
         """Whether a release before 0.4.0 recorded some of the earlier calls."""
-        return any(not made.traits.code for made in self.matcher.earlier.values())
+        return any(not record.traits.code for record in self.matcher.earlier.values())
 
     def is_current(self, traits: Traits) -> bool:
-        """Whether the running code version first made a call. A record without a version counts as changed (P14)."""
+        """Whether the running code version first made a call. A record without a version counts as changed."""
         return traits.code == self._versions[traits.named or traits.owner]
 
     # --- cancelling ---------------------------------------------------------------------------------------------------
 
     def cancel(self, *, seen: bool = False) -> None:
-        """The turn's message is cancelled. The handler learns that when it has come as far as it had before."""
+        """Queue the turn's cancellation. The handler receives it once replay has caught up."""
         caller = self._host.caller
         if self.cancellation is None and caller is not None:
             self.cancellation = Cancellation(self.order, self._interrupt, seen=seen)
-            self.order.may_commit, self.order.unseen = self._may_commit, self._unseen
+            self.order.may_commit = self._may_commit
+            self.order.unseen = self._unseen
             self.order.steps_are_behind = self._steps_are_behind
             if not seen:
                 self.read()
 
     def _interrupt(self) -> None:
-        """Give the cancellation to the handler, and end the questions of all its strands: nobody is going to answer them."""
+        """Deliver the cancellation, and cancel the questions of all child tasks, which will never be answered."""
         assert self._host.caller is not None, "turns have a scheduler"
         self._host.caller.interrupt(self._context)
         self.order.strands.cancelled()
-        for run, begun in list(self.at_work()):
-            asks = begun.call is not None and begun.call.kind is Kind.QUESTION
-            if asks and begun.task is not None and run.is_unaware(begun):
-                begun.task.cancel()
-        # The cancellation takes some rounds of the loop to reach the functions of steps. They must begin nothing meanwhile.
-        for inner in (runs := [*map(run_of, self.inner)]):
+        for run, operation in list(self.at_work()):
+            is_question = operation.call is not None and operation.call.kind is Kind.QUESTION
+            if is_question and operation.task is not None and run.is_unaware(operation):
+                operation.task.cancel()
+        # The cancellation needs several loop iterations to reach step functions, which must start nothing meanwhile.
+        runs = [*map(run_of, self.inner)]
+        for inner in runs:
             inner.order.strands.cancelled(*filter(None, [inner.handler]))
             runs += map(run_of, inner.inner)
 
     def _unseen(self) -> set[Position]:
-        trail = self.trail
-        left = (made for made in self.matcher.left.values() if made.traits.failures == trail.failures)
-        unseen = {made.position for made in left if made.position in self.tokens}
-        unseen |= (
-            self.earlier.ended.difference(sight.of for sight in trail.sights[: trail.at])
-            if self.earlier.ended
-            else set()
-        )
+        """Return the recorded positions that replay must reach before the cancellation is delivered."""
+        history = self.trail
+        unreached = (record for record in self.matcher.left.values() if record.traits.failures == history.failures)
+        unseen = {record.position for record in unreached if record.position in self.tokens}
+        if self.earlier.ended:
+            unseen |= self.earlier.ended.difference(event.of for event in history.sights[: history.at])
         return unseen | {_COMMIT} if self._went_on() else unseen
 
     def _went_on(self) -> bool:
-        """Whether an earlier run has committed this turn and done more, before a rollback. It may have tidied up there."""
-        turn, ledger = self._host.turn, self._ledger
+        """Whether an earlier run committed this turn and continued, possibly with its cleanup, before a rollback."""
+        turn = self._host.turn
+        ledger = self._ledger
         if MARK in self.trail.ahead or ledger is None or turn is None or self.cancelled:
             return False
         if self._has_later_turns is None:
-            later = (ledger.earlier(self._host, each) for each in later_turns(self._host, turn.envelope))
+            later = (ledger.earlier(self._host, turn_id) for turn_id in later_turns(self._host, turn.envelope))
             self._has_later_turns = any(later)
         return self._has_later_turns
 
     def _may_commit(self) -> bool:
-        if any(sight.of == MARK and sight.begun <= self.order.begun for sight in self.trail.batch()):
-            return False  # it was cancelled here. The steps to which it has not come are those of its tidying
-        # If it is behind, the handler has started from its top, and is on its way to where it was.
+        if any(event.of == MARK and event.begun <= self.order.begun for event in self.trail.batch()):
+            return False  # originally cancelled here, so the unreached steps belong to its cleanup
+        # A run that is behind has restarted the handler and is still replaying.
         return self.is_behind() or self._went_on()
 
     @property
     def cancelled(self) -> bool:
         return self.cancellation is not None and self.cancellation.seen
 
-    def is_unaware(self, begun: Begun) -> bool:
+    def is_unaware(self, operation: Begun) -> bool:
         """Whether the turn is cancelled, and the code that makes this call does not know that."""
-        if self._catches_up(begun.call):
+        if self._catches_up(operation.call):
             return False
         if self.cancellation is not None:
-            return self.cancellation.is_unaware(begun)
-        around = self._around()
-        if around is not None and (not self._context.cancelled or around[0].is_unaware(around[1])):
+            return self.cancellation.is_unaware(operation)
+        enclosing = self._around()
+        if enclosing is not None and (not self._context.cancelled or enclosing[0].is_unaware(enclosing[1])):
             return True
-        return self._context.cancelled and self.order.strands.is_unaware(begun.task) and not self._is_released()
+        return self._context.cancelled and self.order.strands.is_unaware(operation.task) and not self._is_released()
 
     def _is_released(self) -> bool:
-        """Whether the step of this run may go on, because the cancelled handler waits for it."""
-        return (around := self._around()) is not None and (around[1].released or around[0]._is_released())  # noqa: SLF001 - a run, too
+        """Whether the step of this run may proceed, because the cancelled handler waits for it."""
+        enclosing = self._around()
+        if enclosing is None:
+            return False
+        outer, operation = enclosing
+        return operation.released or outer._is_released()  # noqa: SLF001 - same class
 
     def _stands_for_handler(self, call: Call | None) -> TypeGuard[StepCall]:
-        """Whether a cancellation is still to come, and the function of this step is to be treated like the handler."""
-        if (cancellation := self.top.cancellation) is None or cancellation.seen or not isinstance(call, StepCall):
+        """Whether a cancellation is pending, and this step's function must be replayed like a handler before it."""
+        cancellation = self.top.cancellation
+        if cancellation is None or cancellation.seen or not isinstance(call, StepCall):
             return False
         return hasattr(getattr(call.function, "__self__", None), "__cleancut_catches_up__")
 
     def _catches_up(self, call: Call | None) -> bool:
-        """Whether such a step has taken steps before, and may be called again to see their results."""
+        """Whether a step is called again before a pending cancellation, to replay the results of its nested steps."""
         if not self._stands_for_handler(call) or call.place not in self.top.have_run:
             return False
         if call.idempotent or call.has_steps:
             return True
         return call.with_steps is not None and call.with_steps.again(self.begun_inside(call.place)) is True
 
-    def is_cancelled_in(self, begun: Begun) -> bool:
-        """Whether a step must catch up although it has an end, because the trail has the cancellation in place of that."""
-        return MARK in self.trail.ahead and begun.of not in self.trail.ahead and self._catches_up(begun.call)
+    def is_cancelled_in(self, operation: Begun) -> bool:
+        """Whether a finished step must be replayed, because the history has the cancellation instead of its outcome."""
+        return MARK in self.trail.ahead and operation.of not in self.trail.ahead and self._catches_up(operation.call)
 
     def begun_inside(self, token: str, claimed: Iterable[Entry] = ()) -> list[str]:
-        """The names of the steps that earlier calls of a step's function have begun. `claimed`: the ledger's open entries."""
+        """Return the names of the nested steps that a step started earlier. `claimed` adds open ledger entries."""
         journal = self._host.journals.get(self._context.turn_id, {})
         known: list[FinishedStep | Entry] = [*journal.values(), *self.top.inside, *claimed]
-        steps = (each.name for each in known if each.kind == Kind.STEP)
+        steps = (record.name for record in known if record.kind == Kind.STEP)
         return sorted({plain_name(name) for name in steps if step_around(name) == token})
 
     def inside_any_step(self) -> set[str]:
         journal = self._host.journals.get(self._context.turn_id, {})
         known: list[FinishedStep | Entry] = [*journal.values(), *self.top.inside]
-        names = (each.name for each in known if each.kind in {Kind.STEP, Kind.QUESTION})
+        names = (record.name for record in known if record.kind in {Kind.STEP, Kind.QUESTION})
         return {plain_name(name) for name in names if step_around(name)}
 
     def _steps_are_behind(self) -> bool:
-        """Whether a step that catches up has not yet come as far as it had."""
-        for outer, begun in self.at_work():
-            if self._catches_up(begun.call):
-                run = next((each for each in map(run_of, outer.inner) if each.step is begun.call), None)
+        """Whether any step is still replaying its nested steps ahead of the cancellation."""
+        for outer, operation in self.at_work():
+            if self._catches_up(operation.call):
+                run = next((inner for inner in map(run_of, outer.inner) if inner.step is operation.call), None)
                 if run is None or run.order.trail is None or not run.order.rests():
                     return True
-                if run.order.unplaced:  # that run's own patience sets the limit
+                if run.order.unplaced:  # the nested run's own timeout applies
                     self.order.renew_patience()
                     return True
-                has_gone_on = run.order.begun > len(run.matcher.earlier)
-                if not has_gone_on and (run.matcher.left or run._unseen() - {_COMMIT}):  # noqa: SLF001 - a run, too
+                is_past_records = run.order.begun > len(run.matcher.earlier)
+                if not is_past_records and (run.matcher.left or run._unseen() - {_COMMIT}):  # noqa: SLF001 - a run, too
                     return True
         return False
 
     def _around(self) -> tuple[Run, Begun] | None:
-        """In the run of a step's function, once the turn is cancelled: the wait for that step."""
+        """In a step's run within a cancelled turn, return the enclosing run and its operation for that step."""
         if self.step is None or not (self._context.cancelled or self._stands_for_handler(self.step)):
             return None
         outer = run_of(cast("InnerContext", self._context).outer)
-        return next(((outer, each) for run, each in outer.at_work() if each.call is self.step), None)
+        return next(((outer, operation) for run, operation in outer.at_work() if operation.call is self.step), None)
 
     def waits_for(self, call: Call) -> bool:
-        """Whether a step is awaited. Any thread may ask."""
+        """Whether a step is awaited. Thread-safe."""
         waits = cast("list[Begun]", [*self.order.calls.values()])
-        return any(each.call is not None and each.call.place == call.place for each in waits)
+        return any(wait.call is not None and wait.call.place == call.place for wait in waits)
 
-    def has_ended(self, begun: Begun) -> bool:
-        """Whether a call has a recorded end."""
-        of = begun.call.position if begun.call is not None and self.is_renamed(begun) else begun.of
-        return of in self.earlier.ended or of in self.trail.ahead
+    def has_ended(self, operation: Begun) -> bool:
+        """Whether a call has a recorded outcome."""
+        position = (
+            operation.call.position if operation.call is not None and self.is_renamed(operation) else operation.of
+        )
+        return position in self.earlier.ended or position in self.trail.ahead
 
-    def is_renamed(self, begun: Begun) -> bool:
-        """Whether a step has the place of an old one in the trail."""
-        return begun.of in self._followed and begun.call is not None and begun.of[1] != begun.call.name
+    def is_renamed(self, operation: Begun) -> bool:
+        """Whether a step has taken the history position of a step with another name."""
+        return operation.of in self._followed and operation.call is not None and operation.of[1] != operation.call.name
 
-    def holds(self, begun: Begun) -> bool:
-        """Whether a call must not go on because of a cancellation."""
-        if not self.is_unaware(begun) or self.has_ended(begun):
+    def holds(self, operation: Begun) -> bool:
+        """Whether a cancellation blocks this call."""
+        if not self.is_unaware(operation) or self.has_ended(operation):
             return False
-        # After a rollback a call to an agent is made again, and steps that were done may rest on its answer.
-        return begun.call is not None or self._context.cancelled or MARK in self.trail.ahead or not self.order.unseen()
+        # After a rollback an agent call is repeated, because finished steps may depend on its reply.
+        return (
+            operation.call is not None or self._context.cancelled or MARK in self.trail.ahead or not self.order.unseen()
+        )
 
-    async def hold(self, begun: Begun) -> None:
-        """Wait until the call is cancelled, or until the handler cannot go on without it."""
-        if (around := self._around()) is not None:
-            await around[0].hold(around[1])
+    async def hold(self, operation: Begun) -> None:
+        """Wait until the call is cancelled, or until the handler cannot continue without it."""
+        if (enclosing := self._around()) is not None:
+            await enclosing[0].hold(enclosing[1])
             return
         future: asyncio.Future[None] = self.order.loop.create_future()
         self.calls.futures.append(future)
-        self.order.held[future], begun.parks = begun, True
+        self.order.held[future] = operation
+        operation.parks = True
         self.order.changed()
         try:
             await future
         finally:
             self.order.held.pop(future, None)
-        begun.parks = False
+        operation.parks = False
 
     def has_come_further(self) -> bool:
-        """Whether a later attempt than this one has come further, before a rollback undid both."""
-        trail = self.order.trail
-        if trail is None or self.cancelled:
+        """Whether a later attempt got further than this one, before a rollback undid both."""
+        history = self.order.trail
+        if history is None or self.cancelled:
             return False
-        return MARK in trail.ahead or (trail.failures >= self._context.attempt and bool(self.order.unseen()))
+        return MARK in history.ahead or (history.failures >= self._context.attempt and bool(self.order.unseen()))
 
     def cancel_earlier(self) -> bool:
-        """Have the next run cancelled at the last wait of this one. Returns False if there was none."""
-        trail = self.order.trail
-        if trail is None or not trail.at or MARK in trail.ahead or self.calls.parking is not None:
+        """Make the next run receive the cancellation at this run's last wait. Return False if that is not possible."""
+        history = self.order.trail
+        if history is None or not history.at or MARK in history.ahead or self.calls.parking is not None:
             return False
-        trail.replace_last(MARK)
+        history.replace_last(MARK)
         return True
 
     # --- calls --------------------------------------------------------------------------------------------------------
 
     def begin(self, call: Call) -> Begun:
-        """The handler makes a step or a question."""
+        """Register a new step or question, and start matching it to a record."""
         call.lane = self._context.current_lane().name
         if self.cancellation is not None and self.cancellation.is_known_to(asyncio.current_task(self.order.loop)):
             call.lane += _TIDYING
         if self._context.within:
             call.name = in_step(call.name, self._context.within)
-        begun = Begun(_NOWHERE, call)
+        operation = Begun(_NOWHERE, call)
         if call.key:
-            # A turn may come to one key several times.
-            begun.of = str(call.kind), call.name, self._keyed[call.position], call.key
+            # A turn may use the same key several times.
+            operation.of = str(call.kind), call.name, self._keyed[call.position], call.key
             self._keyed[call.position] += 1
-        begun.number = self.order.begin()
+        operation.number = self.order.begin()
         if self.order.trail is None and self.read() is None:
-            begun.placed = self.order.loop.create_future()
-            self._unread.append(begun)
+            operation.placed = self.order.loop.create_future()
+            self._unread.append(operation)
         elif not self.has_past and not call.key:
-            begun.of = call.position
+            operation.of = call.position
             self.note(call)
         else:
-            self._place(begun)
-        return begun
+            self._place(operation)
+        return operation
 
-    def begin_other(self, of: Position) -> Begun:
-        """The handler makes a call, or sleeps."""
-        begun = Begun(of, None)
-        begun.racy = True
-        begun.number = self.order.begin()
+    def begin_other(self, position: Position) -> Begun:
+        """Register a new agent call or sleep."""
+        operation = Begun(position, None)
+        operation.racy = True
+        operation.number = self.order.begin()
         self.read()
-        return begun
+        return operation
 
-    def _place(self, begun: Begun) -> None:
-        assert begun.call is not None, "only steps and questions are matched"
-        if self.matcher.at_once(begun.call):
-            self._placed(begun)
+    def _place(self, operation: Begun) -> None:
+        """Assign the call's position now if it is unambiguous. Otherwise wait for the other lanes."""
+        assert operation.call is not None, "only steps and questions are matched"
+        if self.matcher.at_once(operation.call):
+            self._placed(operation)
         else:
-            begun.placed = begun.placed or self.order.loop.create_future()
-            equal, alike = partial(self._place_if_equal, begun), partial(self._place_if_alike, begun)
-            self.order.unplaced.append(Unplaced(begun.call.lane, equal, alike, partial(self._place_at_last, begun)))
+            operation.placed = operation.placed or self.order.loop.create_future()
+            equal = partial(self._place_if_equal, operation)
+            alike = partial(self._place_if_alike, operation)
+            self.order.unplaced.append(
+                Unplaced(operation.call.lane, equal, alike, partial(self._place_at_last, operation))
+            )
             self.order.changed()
         if self.has_threads and not self.matcher.left:
             self.order.place()  # or a thread's call would wait for the task that waits for this thread
 
-    def _place_if_equal(self, begun: Begun) -> bool:
-        assert begun.call is not None, "only steps and questions are matched"
-        if found := self.matcher.in_any_lane(begun.call):
-            self._placed(begun)
-        return found
+    def _place_if_equal(self, operation: Begun) -> bool:
+        assert operation.call is not None, "only steps and questions are matched"
+        if matched := self.matcher.in_any_lane(operation.call):
+            self._placed(operation)
+        return matched
 
-    def _place_if_alike(self, begun: Begun) -> bool:
-        if found := bool(begun.call and begun.call.by_input and self.matcher.inputs.alike(begun.call)):
-            self._place_at_last(begun)
-        return found
+    def _place_if_alike(self, operation: Begun) -> bool:
+        if matched := bool(operation.call and operation.call.by_input and self.matcher.inputs.alike(operation.call)):
+            self._place_at_last(operation)
+        return matched
 
-    def _place_at_last(self, begun: Begun) -> None:
-        assert begun.call is not None, "only steps and questions are matched"
+    def _place_at_last(self, operation: Begun) -> None:
+        assert operation.call is not None, "only steps and questions are matched"
         from participant.runtime.execution.replay.guesses import place_by_input
 
-        if not begun.call.by_input:
-            self.matcher.at_last(begun.call)
-        elif (error := place_by_input(self._context, begun.call)) is not None:
-            if begun.placed is not None and not begun.placed.done():
-                begun.placed.set_exception(error)
+        if not operation.call.by_input:
+            self.matcher.at_last(operation.call)
+        elif (error := place_by_input(self._context, operation.call)) is not None:
+            if operation.placed is not None and not operation.placed.done():
+                operation.placed.set_exception(error)
             return
-        self._placed(begun)
+        self._placed(operation)
 
-    def _placed(self, begun: Begun) -> None:
-        call = begun.call
+    def _placed(self, operation: Begun) -> None:
+        """Record a call whose position is now known, and wake the task that waits for it."""
+        call = operation.call
         assert call is not None, "only steps and questions are matched"
         position = call.position
         if not call.key:
-            begun.of = position
+            operation.of = position
         ended = self.earlier.ranks.get(position) if self.earlier.ranks else None
         if ended is not None and (ended[1] == call.intent or call.diverged == "replay"):
-            begun.rank = ended[0]
+            operation.rank = ended[0]
         self.note(call)
-        if begun.of in self._lent:
-            self._reclaim_place(begun)
-        elif self.matcher.left and begun.of not in self.trail.ahead and isinstance(call, StepCall):
-            self._follow_former_name(begun, call)
-        if begun.placed is not None and not begun.placed.done():
-            begun.placed.set_result(None)
-        elif begun.placed is not None:
-            self._give_back(begun)
+        if operation.of in self._lent:
+            self._reclaim_place(operation)
+        elif self.matcher.left and operation.of not in self.trail.ahead and isinstance(call, StepCall):
+            self._follow_former_name(operation, call)
+        if operation.placed is not None and not operation.placed.done():
+            operation.placed.set_result(None)
+        elif operation.placed is not None:
+            self._give_back(operation)
 
-    def _give_back(self, begun: Begun) -> None:
-        if begun.call is None or begun.of is _NOWHERE:
+    def _give_back(self, operation: Begun) -> None:
+        """Return an abandoned call's record to the matcher, so that another call can match it."""
+        if operation.call is None or operation.of is _NOWHERE:
             return
-        if made := self.matcher.give_back(begun.call, has_begun=self.order.calls.get(begun.of) is begun):
-            self.trail.calls.append(made)
+        if record := self.matcher.give_back(operation.call, has_begun=self.order.calls.get(operation.of) is operation):
+            self.trail.calls.append(record)
 
-    def _follow_former_name(self, begun: Begun, call: StepCall) -> None:
-        """A step may be an old one under a new name. It ends at that one's place in the trail, and the table says how."""
-        ahead, is_new = self.trail.ahead, call.position not in self.earlier.ranks and call.position not in self.tokens
+    def _follow_former_name(self, operation: Begun, call: StepCall) -> None:
+        """If a step may be a renamed one, give it the old step's position in the delivery order."""
+        ahead = self.trail.ahead
+        is_new = call.position not in self.earlier.ranks and call.position not in self.tokens
         candidates = self.matcher.former_names(call, self.is_current)
-        old = next((made for made in candidates if made.position not in self._followed), None)
+        old = next((record for record in candidates if record.position not in self._followed), None)
         if old is None:
             return
-        # A cancellation that is new ends the turn at a renamed step, so that nobody has to decide about it.
+        # A new cancellation ends the turn at a renamed step, so that no operator has to decide about it.
         follows = old.position in ahead and old.position not in self.earlier.failed
         if follows and (self.cancellation is None or self.cancellation.was_seen):
-            self._lent[old.position] = begun, begun.of
-            begun.of, self._followed[old.position] = old.position, None
+            self._lent[old.position] = operation, operation.of
+            operation.of = old.position
+            self._followed[old.position] = None
         if is_new and not call.repeatable:
-            self._followed[old.position] = begun
+            self._followed[old.position] = operation
 
-    def _reclaim_place(self, begun: Begun) -> None:
-        """The old step has come after all, so the new one was an addition. Two open calls must not share a place."""
-        added, own_place = self._lent.pop(begun.of)
-        if self.order.calls.get(begun.of) is added:
-            begun.of = own_place
+    def _reclaim_place(self, operation: Begun) -> None:
+        """Undo a presumed rename, because the old step has appeared too. Two open calls must not share a position."""
+        added, own_position = self._lent.pop(operation.of)
+        if self.order.calls.get(operation.of) is added:
+            operation.of = own_position
         else:
-            added.of = own_place
+            added.of = own_position
 
     def note(self, call: Call) -> None:
-        """Write into the trail that the run has come to a step or question."""
-        trail, heard = self.trail, next(reversed(self._heard))
+        """Record in the replay history that the run has reached a step or question."""
+        history = self.trail
+        input_digest = next(reversed(self._heard))
         earlier = self.matcher.earlier.get(call.position) if self.has_past else None
         call.traits = Traits(
             holds=call.holds,
             owner=call.owner,
             lane=call.lane,
             repeatable=call.repeatable,
-            failures=trail.failures,
+            failures=history.failures,
             past=self._past,
-            heard=heard,
+            heard=input_digest,
             harmless=call.harmless,
             objects=call.objects,
             named=call.named,
@@ -604,132 +647,140 @@ class Run:
             recovers=isinstance(call, StepCall) and (call.idempotent or call.resolve is not None),
         )
         if earlier is not None and call.borrows:
-            trail.calls.append(self.matcher.inputs.disputed(earlier))
+            history.calls.append(self.matcher.inputs.disputed(earlier))
         else:
-            trail.calls.append(Made(call.position, call.intent, call.traits))
+            history.calls.append(Made(call.position, call.intent, call.traits))
 
-    def moved(self, begun: Begun) -> None:
-        """A step or question has got another name or key, which an earlier run may have had for it."""
-        assert begun.call is not None, "only these have names"
-        position = begun.call.position
+    def moved(self, operation: Begun) -> None:
+        """Update the records after a step or question was given the name or key that an earlier run may have used."""
+        assert operation.call is not None, "only these have names"
+        position = operation.call.position
         self.matcher.left.pop(position, None)
         if position in self.earlier.ended:
             self.earlier.ended.remove(position)
-            self.earlier.ended.add(begun.of)
-        self.note(begun.call)
+            self.earlier.ended.add(operation.of)
+        self.note(operation.call)
 
     def keyed_otherwise(self, call: Call) -> FinishedStep | None:
-        """A finished call in the journal whose key newer code has added or removed. Each is given once."""
-        journal, asked = self._host.journals.get(self._context.turn_id, {}), self.calls.asked
+        """Find a journaled call whose key newer code has added or removed. Each is returned only once."""
+        journal = self._host.journals.get(self._context.turn_id, {})
+        asked = self.calls.asked
         alike = self.earlier.alike.get((call.kind, call.name, call.intent, not call.key), ())
-        found = next((journal[each] for each in alike if each in journal and each not in asked), None)
-        if found is not None:
-            asked.add(found.position)
-        return found
+        match = next((journal[position] for position in alike if position in journal and position not in asked), None)
+        if match is not None:
+            asked.add(match.position)
+        return match
 
     def heard(self, answer: bytes) -> None:
-        """The handler has got the answer to a call. After a rollback it may be another one."""
+        """Fold a reply into the input checksum. After a rollback the reply may differ."""
         self._heard[crc32(answer, next(reversed(self._heard)))] = None
 
-    def was_answered(self, begun: Begun) -> bool:
-        """Whether an earlier run has got an answer to this call, and what it did then rests on that."""
-        return begun.of in self.trail.ahead and begun.of not in self.trail.errors
+    def was_answered(self, operation: Begun) -> bool:
+        """Whether an earlier run received a reply to this call, on which its later work depends."""
+        return operation.of in self.trail.ahead and operation.of not in self.trail.errors
 
     def passes_steps(self, call: Call) -> bool:
-        """Whether no run has finished this call, and steps are left over."""
+        """Whether this call has no recorded outcome and would overtake unmatched steps."""
         return bool(self.matcher.left) and call.position not in self.earlier.ranks and any(self.left_over(call))
 
-    def looks_further(self, begun: Begun) -> bool:
-        """Whether the journal's end at a step's position may be that of another call with the same key."""
-        return begun.of in self.trail.errors or (begun.call is not None and self.matcher.clashes(begun.call))
-
-    def error_of(self, begun: Begun) -> bytes | None:
-        """The error that an earlier run has seen of this call; None: it has seen none."""
-        call, error = begun.call, self.trail.errors.get(begun.of)
-        made = None if call is None or error is None else self.matcher.earlier.get(call.position)
-        return (
-            error if call is None or made is None or made.intent == call.intent or call.diverged == "replay" else None
+    def looks_further(self, operation: Begun) -> bool:
+        """Whether the journaled outcome at a step's position may belong to another call with the same key."""
+        return operation.of in self.trail.errors or (
+            operation.call is not None and self.matcher.clashes(operation.call)
         )
 
-    async def through(self, begun: Begun, work: Callable[[], Coroutine[Any, Any, Any]]) -> Any:  # noqa: ANN401 - the call's own
-        """Do a call, and end as it has ended when its time has come."""
-        order = self.order
-        task = asyncio.current_task(order.loop)
-        if order.closed:
+    def error_of(self, operation: Begun) -> bytes | None:
+        """Return the encoded error that an earlier run received from this call, if any."""
+        call = operation.call
+        error = self.trail.errors.get(operation.of)
+        record = None if call is None or error is None else self.matcher.earlier.get(call.position)
+        if call is None or record is None or record.intent == call.intent or call.diverged == "replay":
+            return error
+        return None
+
+    async def through(self, operation: Begun, work: Callable[[], Coroutine[Any, Any, Any]]) -> Any:  # noqa: ANN401 - the call's own
+        """Execute a call, then return its result or raise its error when the sequencer delivers it."""
+        sequencer = self.order
+        task = asyncio.current_task(sequencer.loop)
+        if sequencer.closed:
             if self._context.run is not self:
                 raise LocalProtocolError(
-                    f"agent {self._host.id}: a step, question or call was made before ctx.commit() and awaited after it. "
-                    "It belongs to the turn that has ended; make it after the commit, or await it before"
+                    f"agent {self._host.id}: a step, question or call was made before ctx.commit() and awaited after "
+                    "it. It belongs to the turn that has ended; make it after the commit, or await it before"
                 )
             self._refuse_if_parked()
-        if self.follows and begun.number == 1 and self.cancelled:
+        if self.follows and operation.number == 1 and self.cancelled:
             warn_once(
-                f"an agent {self._host.id.partition('/')[0]} goes on tidying up after ctx.commit(). That commit says that "
-                "the cancelled turn has tidied up, so a crash just after it leaves the rest out. Commit last"
+                f"an agent of kind {self._host.id.partition('/')[0]} continues its cleanup after ctx.commit(). That "
+                "commit marks the cancelled turn as cleaned up, so a crash just after it skips the rest. Commit last"
             )
-        order.tasks.pop(task, None)  # type: ignore[arg-type]  # None is never there
+        sequencer.tasks.pop(task, None)  # type: ignore[arg-type]  # None is never there
+        # Tasks and timers that the runtime creates for the call must not enter the handler's replay history.
         lane = LANE.set(NO_LANE)
-        value, error = None, None
+        value = None
+        error = None
         try:
-            if order.trail is None or begun.placed is not None:
-                await self._wait_for_place(begun)
-            order.open(begun)
-            if self.step is not None and not isinstance(begun.call, StepCall):
+            if sequencer.trail is None or operation.placed is not None:
+                await self._wait_for_place(operation)
+            sequencer.open(operation)
+            if self.step is not None and not isinstance(operation.call, StepCall):
                 release_threads(self._context)
-            begun.task = task
+            operation.task = task
             if self._host.history is not None:
-                self.began.setdefault(begun.of if begun.call is None else begun.call.position, read_clocks().wall)
-            if self._host.files is not None and not isinstance(begun.call, StepCall):
-                work = partial(self._host.files.manager.steps.wait, self._context, begun.of, work)
+                self.began.setdefault(
+                    operation.of if operation.call is None else operation.call.position, read_clocks().wall
+                )
+            if self._host.files is not None and not isinstance(operation.call, StepCall):
+                work = partial(self._host.files.manager.steps.wait, self._context, operation.of, work)
             if (hooks := WAITS.get()) is not None:
-                work = partial(hooks.wait, self._host.id, begun, work, again=self.came_to(begun))
+                work = partial(hooks.wait, self._host.id, operation, work, again=self.came_to(operation))
             try:
-                apart = (order.tasks or order.timers) and self._ledger is not None and self._ledger.remote
-                value = await (self._apart(begun, work) if apart else work())
+                needs_task = (sequencer.tasks or sequencer.timers) and self._ledger is not None and self._ledger.remote
+                value = await (self._apart(operation, work) if needs_task else work())
             except Exception as raised:  # noqa: BLE001 - it is raised again below
                 error = raised
-                if _is_an_end(raised) or begun.error:
-                    mishaps.has_raised(self, begun.call or begun.request, raised, again=bool(begun.error))
-                    begun.error = begun.error or encode_error(raised)
-            if error is None and begun.call is not None:
-                self._attempt.rests(begun.number)
+                if _is_an_end(raised) or operation.error:
+                    mishaps.has_raised(self, operation.call or operation.request, raised, again=bool(operation.error))
+                    operation.error = operation.error or encode_error(raised)
+            if error is None and operation.call is not None:
+                self._attempt.rests(operation.number)
             else:
-                self._note_effect(begun, error)
-            begun.task = None
-            begun.parks = isinstance(error, Parking)
-            if begun.parks or not order.passes(begun):
-                await self._wait_for_turn(begun, error)
+                self._note_effect(operation, error)
+            operation.task = None
+            operation.parks = isinstance(error, Parking)
+            if operation.parks or not sequencer.passes(operation):
+                await self._wait_for_turn(operation, error)
         except GeneratorExit:
-            task = None  # the collector runs this, in any context
+            task = None  # the garbage collector runs this, in any context
             raise
         except BaseException:
-            if begun.task is not None:
-                self._note_effect(begun, None)
-            if begun.task is not None or begun.parks:
-                mishaps.given_up(self, begun)
-            self._give_back(begun)
-            order.drop(begun)
-            order.changed()
+            if operation.task is not None:
+                self._note_effect(operation, None)
+            if operation.task is not None or operation.parks:
+                mishaps.given_up(self, operation)
+            self._give_back(operation)
+            sequencer.drop(operation)
+            sequencer.changed()
             raise
         finally:
             if task is not None:
                 LANE.reset(lane)
-                order.add_task(task)
+                sequencer.add_task(task)
         if error is None:
             return value
-        self._attempt.raised.append((error, begun.of))
+        self._attempt.raised.append((error, operation.of))
         if task is not None and task is not self._handler_task():
             task.remove_done_callback(self._strand_ended)
             task.add_done_callback(self._strand_ended)
         raise error
 
-    def _note_effect(self, begun: Begun, error: Exception | None) -> None:
-        """A call has no result of a step or question. Note whether the next attempt may do without it."""
-        if isinstance(call := begun.call, StepCall):
+    def _note_effect(self, operation: Begun, error: Exception | None) -> None:
+        """Record whether the next attempt may omit a call that produced no step or question result."""
+        if isinstance(call := operation.call, StepCall):
             call.has_steps = call.has_steps or call.place in self.top.have_run
-            self._attempt.has_no_result(call, begun.of, begun.number, error)
-        elif call is not None or begun.request is not None:  # and no sleep
-            self._attempt.rests(begun.number)
+            self._attempt.has_no_result(call, operation.of, operation.number, error)
+        elif call is not None or operation.request is not None:  # not a sleep
+            self._attempt.rests(operation.number)
 
     def _handler_task(self) -> asyncio.Task[Any] | None:
         turn = self._host.turn
@@ -738,17 +789,20 @@ class Run:
     def _strand_ended(self, task: asyncio.Task[Any]) -> None:
         watch_strand(self._context, self._handler_task(), task)
 
-    def came_to(self, begun: Begun) -> bool:
-        """Whether an earlier run has."""
-        return begun.sent if begun.call is None else begun.call.position in self.matcher.earlier
+    def came_to(self, operation: Begun) -> bool:
+        """Whether an earlier run reached this call."""
+        return operation.sent if operation.call is None else operation.call.position in self.matcher.earlier
 
-    async def _apart(self, begun: Begun, work: Callable[[], Coroutine[Any, Any, Any]]) -> Any:  # noqa: ANN401 - the call's own
-        """Do a call in a task of its own. A network client may swallow a cancellation, and a lost race would go on."""
+    async def _apart(self, operation: Begun, work: Callable[[], Coroutine[Any, Any, Any]]) -> Any:  # noqa: ANN401 - the call's own
+        """Run a call in its own task.
+
+        A network client may swallow a cancellation, which would keep a lost race alive.
+        """
         task = self.order.loop.create_task(work())
         try:
             return await asyncio.shield(task)
         finally:
-            if task.cancel() and begun.call is not None:
+            if task.cancel() and operation.call is not None:
                 self._ending.add(task)
                 task.add_done_callback(self._ending.discard)
 
@@ -758,18 +812,19 @@ class Run:
             await self._ledger.wait_earlier(self._host, self._context.turn_id)
             self.cancel_if_over()
 
-    async def _wait_for_place(self, begun: Begun) -> None:
+    async def _wait_for_place(self, operation: Begun) -> None:
         await self._wait_until_read()
-        if begun.placed is not None:
-            self.calls.futures.append(begun.placed)
-            await begun.placed
+        if operation.placed is not None:
+            self.calls.futures.append(operation.placed)
+            await operation.placed
             self.cancel_if_over()
 
-    async def _wait_for_turn(self, begun: Begun, error: Exception | None) -> None:
+    async def _wait_for_turn(self, operation: Begun, error: Exception | None) -> None:
         future: asyncio.Future[None] = self.order.loop.create_future()
-        call = begun.call  # `begun` holds `give`. In a cycle, the call's arguments would stay until a collection
+        # The closure must not capture the operation: the reference cycle would keep the call's arguments alive.
+        call = operation.call
 
-        def give() -> None:
+        def deliver() -> None:
             if isinstance(error, Parking) and not self._context.closed:
                 mishaps.parks(self, call)
                 self.park(error)
@@ -777,10 +832,10 @@ class Run:
                 future.set_result(None)
 
         if self.order.closed:
-            give()
+            deliver()
         else:
-            begun.give = give
-            self.order.ready(begun)
+            operation.give = deliver
+            self.order.ready(operation)
         await future
         if self.order.closed and error is not self.calls.parking:
             self._refuse_if_parked()
@@ -788,7 +843,7 @@ class Run:
             raise asyncio.CancelledError
 
     def park(self, parking: Parking) -> None:
-        """From here on the handler sees nothing, so the trail stays as it is for the run after the decision."""
+        """Park the turn. No more events are delivered, so the history is intact for the run after the decision."""
         calls = self.calls
         if calls.parking is None:
             calls.parking = parking
@@ -797,7 +852,7 @@ class Run:
             end_parked(self._context, self._handler_task())
 
     def _refuse_if_parked(self) -> None:
-        """The order is closed in both cases, so callers look at that first."""
+        """Raise if the turn is parked or postponed. Both close the sequencer, so callers check that first."""
         if (parking := self.calls.parking) is not None:
             self._swallowed += 1
             raise asyncio.CancelledError if self._swallowed > _SWALLOWED_MAX else parking
@@ -813,20 +868,21 @@ class Run:
         if self._context.closed:
             raise asyncio.CancelledError
 
-    async def stall(self, begun: Begun, until: Callable[[], bool]) -> None:
-        """Have a call wait until a condition holds, or the turn has nothing else to do."""
+    async def stall(self, operation: Begun, until: Callable[[], bool]) -> None:
+        """Block a call until a condition holds, or the turn has nothing else to do."""
         future: asyncio.Future[None] = self.order.loop.create_future()
         self.calls.futures.append(future)
-        self.order.stalled[future], begun.parks = until, True
+        self.order.stalled[future] = until
+        operation.parks = True
         self.order.changed()
         try:
             await future
         finally:
             self.order.stalled.pop(future, None)
-            begun.parks = False
+            operation.parks = False
 
     async def keep(self, *, durable: bool) -> None:
-        """Something is about to happen outside. All that has led to it must be found again after a crash."""
+        """Persist the replay history before an external effect, so that replay after a crash reaches it again."""
         self.cancel_if_over()
         if self._ledger is None:
             return
@@ -840,18 +896,18 @@ class Run:
         A nested step may depend on what an enclosing run has seen meanwhile, such as the error of a parallel step.
         """
         context = self._context
-        found = [context] if self.in_ledger else []
+        contexts = [context] if self.in_ledger else []
         while context.within:
             context = cast("InnerContext", context).outer
             if run_of(context).in_ledger:
-                found.append(context)
-        return found
+                contexts.append(context)
+        return contexts
 
     async def record_beginning(self) -> None:
-        """A message is about to leave for another agent, which may act on it. So this turn may have something to undo.
+        """Record in the effect ledger that this turn has started, before it sends a message to another agent.
 
-        After a rollback only the effect ledger can tell that. Without an entry there, a cancellation would drop the turn's
-        message, and its handler would not tidy up.
+        The receiver may act on the message, so this turn may have something to undo. After a rollback only the ledger
+        shows that. Without an entry, a cancellation would drop the turn's message without running its cleanup.
         """
         if self._ledger is None or self._context.within or self._host.beginning:
             return
@@ -861,22 +917,24 @@ class Run:
             # With logged turns, the message leaves only after a sync of the same log.
             await self.keep(durable=not self._host.state.logged)
 
-    def time(self, of: Position, first: int) -> int:
-        trail = self.read()
-        if trail is None:
+    def time(self, position: Position, first: int) -> int:
+        """Return the time recorded at this position, recording `first` if there is none."""
+        history = self.read()
+        if history is None:
+            # The caller is synchronous and cannot wait for the ledger, so abort the run and start it again later.
             self.too_early = True
             self.order.close()
             for task in list(self.order.tasks):
                 task.cancel()
             raise asyncio.CancelledError
-        noted = trail.time(of, first)
-        if trail.due:
+        recorded = history.time(position, first)
+        if history.due:
             self.keep_soon(durable=True)
-        return noted
+        return recorded
 
-    def _seen(self, sights: list[Sight]) -> None:
-        # The effect ledger has the order of results by their times, so these need no sync of their own.
-        self.keep_soon(durable=any(sight.error or sight.of[0] in {LIMIT, CALL, CANCEL} for sight in sights))
+    def _seen(self, events: list[Sight]) -> None:
+        # Step results need no sync here, because their ledger timestamps already give their order.
+        self.keep_soon(durable=any(event.error or event.of[0] in {LIMIT, CALL, CANCEL} for event in events))
 
     def keep_soon(self, *, durable: bool) -> None:
         if self._ledger is not None and self.order.trail is not None:
@@ -884,7 +942,7 @@ class Run:
 
     @property
     def top(self) -> Run:
-        """The handler's run: this one, unless it is that of a step's function."""
+        """The top-level run, which belongs to the handler."""
         return run_of(top_of(self._context)) if self._context.within else self
 
     @property
@@ -897,30 +955,32 @@ class Run:
 
     @property
     def keeps_history(self) -> bool:
-        """Whether mishaps are still noted."""
+        """Whether failed and abandoned calls are still being recorded."""
         return (self._host.history or self._host.undo) is not None and not self._over
 
     def ended_late(self, call: Call, task: asyncio.Task[Known]) -> None:
         mishaps.ended_late(self, call, task)
 
     def calls_made(self) -> list[Made]:
-        found = [
+        records = [
             Made((entry.kind.value, entry.name, entry.ordinal, entry.key), entry.intent, decode_traits(entry.traits))
             for entry in self.inside
             if entry.traits
         ]
         if self.order.trail is not None:
-            found += self.order.trail.calls
+            records += self.order.trail.calls
         for inner in self.inner:
-            found += run_of(inner).calls_made()
-        return found
+            records += run_of(inner).calls_made()
+        return records
 
     def mishaps(self, *, over: bool) -> dict[Position, Step]:
         return mishaps.mishaps_of(self, over=over)
 
     def at_work(self) -> Iterator[tuple[Run, Begun]]:
-        """The calls that are awaited and have no end, also inside steps."""
-        yield from ((self, each) for each in cast("Iterable[Begun]", self.order.calls.values()) if each.task)
+        """Yield the calls in progress with their runs, including calls nested in steps."""
+        yield from (
+            (self, operation) for operation in cast("Iterable[Begun]", self.order.calls.values()) if operation.task
+        )
         for inner in self.inner:
             yield from run_of(inner).at_work()
 
@@ -928,69 +988,85 @@ class Run:
 
     @property
     def in_ledger(self) -> bool:
-        trail = self.order.trail
-        return self._ledger is not None and trail is not None and (trail.due or trail.pages > 0)
+        history = self.order.trail
+        return self._ledger is not None and history is not None and (history.due or history.pages > 0)
 
     def say_what_is_left(self) -> None:
-        """The turn has committed. Warn of steps that an earlier run has done, if no other turn can still come to them."""
+        """After the final commit, warn about steps that an earlier run executed and this run never reached."""
         if not self.earlier.ranks:
             return
-        journal, asked = self._host.journals.get(self._context.turn_id, {}), self.calls.asked
-        left = {
-            each: step.name for each, step in journal.items() if step.kind == Kind.STEP and step.state == State.DONE
+        journal = self._host.journals.get(self._context.turn_id, {})
+        asked = self.calls.asked
+        finished = {
+            position: step.name
+            for position, step in journal.items()
+            if step.kind == Kind.STEP and step.state == State.DONE
         }
-        left |= {made.position: made.position[1] for made in self.left_over() if made.position in self.earlier.ranks}
-        names = [name for position, name in left.items() if position not in asked and not step_around(name)]
-        given_back = (made for each in self.matcher.given_back.values() for made in each)
-        unclaimed = (made.position for made in given_back if not made.traits.repeatable)
-        if names := names or [position[1] for position in unclaimed if position in self.earlier.ranks]:
+        finished |= {
+            record.position: record.position[1] for record in self.left_over() if record.position in self.earlier.ranks
+        }
+        names = [name for position, name in finished.items() if position not in asked and not step_around(name)]
+        returned = (record for records in self.matcher.given_back.values() for record in records)
+        unclaimed = (record.position for record in returned if not record.traits.repeatable)
+        if not names:
+            names = [position[1] for position in unclaimed if position in self.earlier.ranks]
+        if names:
             log.warning(
-                "agent %s: an earlier run of this turn has done %d steps to which the last one has not come, such as %s",
-                self._host.id, len(names), names[0],
-            )  # fmt: skip
+                "agent %s: an earlier run of this turn executed %d steps that the last run did not reach, such as %s",
+                self._host.id,
+                len(names),
+                names[0],
+            )
 
     def given_up(self) -> int:
+        """Count the steps and questions that are still in progress but no longer wanted."""
         waits = (cast("Begun", wait) for wait in self.order.calls.values())
-        tasks = (each.task for each in waits if each.call is not None and each.task is not None)
+        tasks = (wait.task for wait in waits if wait.call is not None and wait.task is not None)
         unwanted = (task.cancelling() > 0 or (self.cancelled and self.order.strands.is_unaware(task)) for task in tasks)
         return sum(unwanted) + len(self._ending)
 
     def write(self) -> None:
+        """Write the replay histories of this run and its nested runs to the journal."""
         for inner in self.inner:
             run_of(inner).write()
-        trail, message = self.order.trail, self._context.turn_id
-        if trail is not None and (
-            trail.calls or (trail.sights and (self.order.begun or self.earlier.sights)) or trail.due or trail.pages
-        ):
-            trail.write(self._host.journals.setdefault(message, {}), message)
+        history = self.order.trail
+        message = self._context.turn_id
+        if history is None:
+            return
+        has_events = history.sights and (self.order.begun or self.earlier.sights)
+        if history.calls or has_events or history.due or history.pages:
+            history.write(self._host.journals.setdefault(message, {}), message)
 
     def failed(self, error: BaseException, *, for_good: bool) -> None:
+        """Drop the replay events that would make the retry fail too. `for_good` means there is no automatic retry."""
         self.undone = True
-        trail = self.order.trail
-        if trail is None:
+        history = self.order.trail
+        if history is None:
             return
         if for_good:
             self.mishaps(over=True)
-        for run, begun in self.at_work():
+        for run, operation in self.at_work():
             if run is self:
-                self._note_effect(begun, None)
-        again = for_good or trail.at <= self.earlier.sights
-        left = self.left_over(after_failures=True)
-        behind = any(self.matcher.may_come(made, trail.calls, self.is_current) for made in left)
-        trail.failed(self._attempt.forgets(error, trail, self.order.begun, again=again, behind=behind))
+                self._note_effect(operation, None)
+        again = for_good or history.at <= self.earlier.sights
+        unmatched = self.left_over(after_failures=True)
+        behind = any(self.matcher.may_come(record, history.calls, self.is_current) for record in unmatched)
+        history.failed(self._attempt.forgets(error, history, self.order.begun, again=again, behind=behind))
 
     def close(self) -> None:
+        """End the run, and interrupt its unfinished calls and nested runs."""
         if self.undone and self.inner and not self._context.within:
-            for run, begun in self.at_work():
-                if isinstance(begun.call, StepCall) and begun.call.has_steps:
-                    mishaps.cut_off(run, begun.call)
+            for run, operation in self.at_work():
+                if isinstance(operation.call, StepCall) and operation.call.has_steps:
+                    mishaps.cut_off(run, operation.call)
         self._over = True
-        for cut_off in list(self.inner.values()):
-            cut_off()
+        for interrupt in list(self.inner.values()):
+            interrupt()
         if not self.commits:
             self.order.close()
-            if (unfinished := self.undone or self.cancelled) or self.order.calls:
-                in_calls = [begun.task for _, begun in self.at_work() if begun.task is not None]
+            unfinished = self.undone or self.cancelled
+            if unfinished or self.order.calls:
+                in_calls = [operation.task for _, operation in self.at_work() if operation.task is not None]
                 self.order.strands.end(in_calls, cut_off=unfinished)
             else:
                 # A run and its context are a cycle, which would keep arguments and results until a full collection.
@@ -999,19 +1075,19 @@ class Run:
 
 
 def run_of(context: Context) -> Run:
-    """The run of a turn."""
+    """Return the context's run, creating it on first use."""
     if context.run is None:
         context.run = Run(context)
     return context.run  # type: ignore[return-value]  # `cast` is a call, and each step comes here several times
 
 
 def is_busy(context: Context) -> bool:
-    """Whether a turn goes on by itself, although its calls only wait."""
+    """Whether a turn will make progress without an external event, although all its calls are waiting."""
     return context.run is not None and cast("Run", context.run).order.busy
 
 
 def _is_an_end(error: Exception) -> bool:
-    """Whether the trail keeps an error. A failed step has its own record, and the participant's troubles are no ends."""
+    """Whether an error belongs in the replay history. Failed steps have their own records; runtime errors get none."""
     if isinstance(error, StepFailed | QuestionExpired):
         return False
     return isinstance(error, CallFailed) or not isinstance(error, SnapshotError)

@@ -1,15 +1,16 @@
-"""A handler owns all that it starts: tasks, threads, and the calls that these make. They are its *strands*.
+"""Tracks the child tasks and threads that a handler starts, and propagates cancellation to them.
 
 Rules:
-    * A thread is cancelled with the wait for it, be it by a cancellation, a time limit or a lost race. Its current call
-      and all later ones raise ``CancelledError``, and what it streams is dropped.
-    * When the handler gets its turn's cancellation, all other strands are *unaware* until they are cancelled themselves.
-      They begin nothing new, unless the handler cannot go on without them (`participant.runtime.execution.replay.order`). They are
-      not cancelled at once, since a handler may await one to learn what it has to undo.
-    * A turn that is parked ends, whatever its handler waits for. So does one that waits for a queue whose worker has died
-      of a call's error (`participant.runtime.execution.replay.supervision`).
-    * The end of a run cancels the tasks that are in calls, and those that wait for them in ``queue.join()``. Others may be a
-      library's, and go on.
+    * A thread is cancelled when the wait for it is, whether by a cancellation, a timeout or a lost race. Its current
+      call and all later ones raise ``CancelledError``, and its streamed output is dropped.
+    * When the handler receives its turn's cancellation, its children are *unaware* until they are cancelled themselves.
+      They start no new calls unless the handler cannot continue without them
+      (`participant.runtime.execution.replay.order`). They are not cancelled immediately, since the handler may await
+      one to learn what it has to undo.
+    * A turn that is parked for an operator ends, whatever its handler waits for. So does one that waits for a queue
+      whose worker died of a call's error (`participant.runtime.execution.replay.supervision`).
+    * The end of a run cancels the tasks that are in calls, and those that wait for them in ``queue.join()``. Other
+      tasks may belong to a library, and keep running.
 """
 
 from __future__ import annotations
@@ -31,12 +32,12 @@ if TYPE_CHECKING:
 
 _OF_ASYNCIO: Final = frozenset({"asyncio.tasks", "asyncio.taskgroups", "asyncio.locks", "asyncio.queues"})
 _THREAD: Final[contextvars.ContextVar[ThreadStrand | None]] = contextvars.ContextVar("cleancut thread", default=None)
-"""For the threads to which such a thread passes its variables on."""
+"""Identifies the child thread in any further threads that inherit its context variables."""
 _in_thread: Final = threading.local()
 
 
 class ThreadStrand:
-    """One function that a handler runs in a pool of threads."""
+    """One function that a handler runs in a thread pool."""
 
     def __init__(self) -> None:
         self.awaited: asyncio.Future[Any] | None = None
@@ -48,7 +49,7 @@ class ThreadStrand:
         return self.awaited is not None and self.awaited.cancelled()
 
     def start(self, submit: Callable[..., asyncio.Future[Any]], work: Callable[..., Any], *arguments: object) -> Any:  # noqa: ANN401 - the loop's own future
-        """Begin the function. `submit` is ``run_in_executor`` with its pool."""
+        """Submit the function. `submit` is ``run_in_executor`` bound to its pool."""
         variables = getattr(work.func if isinstance(work, partial) else work, "__self__", None)
         self.awaited = submit(self._run, work, variables, arguments)
         self.awaited.add_done_callback(self._over)
@@ -57,7 +58,8 @@ class ThreadStrand:
     def _run(self, work: Callable[..., Any], variables: object, arguments: tuple[object, ...]) -> object:
         if isinstance(variables, contextvars.Context):  # as with `asyncio.to_thread`
             variables.run(_THREAD.set, self)
-        before, _in_thread.strand = getattr(_in_thread, "strand", None), self
+        before = getattr(_in_thread, "strand", None)
+        _in_thread.strand = self
         try:
             return work(*arguments)
         finally:
@@ -69,32 +71,32 @@ class ThreadStrand:
 
 
 def this_thread() -> ThreadStrand | None:
-    """The strand that the running thread works for. None: no handler has started it through its event loop."""
+    """Return the calling thread's record, or None if no handler started it through the event loop."""
     return getattr(_in_thread, "strand", None) or _THREAD.get()
 
 
 class Strands:
-    """The strands of one handler, or of one function of a step. They stay through commits."""
+    """The child tasks and threads of one handler or step function. They survive commits."""
 
     def __init__(self) -> None:
         self.lanes: WeakValueDictionary[str, asyncio.Task[Any]] = WeakValueDictionary()
-        """The tasks that it has started, by their lanes."""
+        """Child tasks by lane, a name that is the same in every run of the turn."""
         self.thread_calls: dict[asyncio.Task[Any], None] = {}
-        """The tasks that make calls for threads now."""
+        """The tasks that are currently making calls on behalf of threads."""
         self.untold: Callable[[], bool] = bool
-        """Whether the handler blocks in a thread of its own, and has not got the turn's cancellation yet."""
+        """Whether the handler runs in its own thread and has a cancellation pending."""
         self._threads: WeakSet[ThreadStrand] = WeakSet()
         self._unaware: WeakSet[object] = WeakSet()
 
-    def adopt(self, strand: object, starter: object) -> None:
-        """A task or a thread has started another strand, which knows as much as it does."""
-        if isinstance(strand, ThreadStrand):
-            self._threads.add(strand)
-        if self.is_unaware(starter):
-            self._unaware.add(strand)
+    def adopt(self, child: object, parent: object) -> None:
+        """Register a child. It is unaware of the cancellation if its parent is."""
+        if isinstance(child, ThreadStrand):
+            self._threads.add(child)
+        if self.is_unaware(parent):
+            self._unaware.add(child)
 
     def call_for(self, thread: ThreadStrand | threading.Thread, task: asyncio.Task[Any]) -> None:
-        """A task makes a call for a thread."""
+        """Register a task that makes a call on behalf of a thread. Raises ``CancelledError`` if that is cancelled."""
         self.thread_calls[task] = None
         task.add_done_callback(self.thread_calls.pop)
         self.adopt(task, thread)
@@ -105,27 +107,27 @@ class Strands:
             raise asyncio.CancelledError
 
     def cancelled(self, *also: object) -> None:
-        """The handler gets its turn's cancellation now. A thread of unknown origin may be its own if it is there already."""
+        """Mark all children as unaware. Any existing thread may belong to the handler, so all threads are included."""
         self._unaware.update((*also, *self.lanes.values(), *self.thread_calls, *self._threads, *threading.enumerate()))
-        # A blocking handler learns of it in a call, and may be waiting for the threads that make its calls.
+        # A blocking handler is cancelled only inside a call, and may be waiting for the threads that make its calls.
         for task in list(self.thread_calls) if self.untold() else ():
             task.cancel()
 
     def end(self, in_calls: Iterable[asyncio.Task[Any]], *, cut_off: bool) -> None:
-        """The run is over. `cut_off`: it has failed, or was parked, cancelled or abandoned."""
+        """Cancel the tasks that end with the run. `cut_off` means it failed, or was parked, cancelled or abandoned."""
         joining = [task for task in self.lanes.values() if cut_off and any(map(_joins_a_queue, _frames(task)))]
         for task in (*in_calls, *joining):
             if not task.cancelling() and not task.get_loop().is_closed():
                 task.cancel()
 
     def work_outside(self, tasks: Iterable[asyncio.Task[Any]]) -> bool:
-        """Whether one of these waits for a socket, or for a thread that does not itself wait in a call."""
-        blocked = {id(each.awaited) for each in self._threads if not all(task.done() for task in each.calls)}
+        """Whether any of these tasks waits for a socket, or for a thread that does not itself wait in a call."""
+        blocked = {id(thread.awaited) for thread in self._threads if not all(task.done() for task in thread.calls)}
         return any(waits_outside(task) and id(getattr(task, "_fut_waiter", None)) not in blocked for task in tasks)
 
-    def is_unaware(self, strand: object) -> bool:
-        """Whether it goes on as if the turn were not cancelled."""
-        return strand in self._unaware and not (isinstance(strand, asyncio.Task) and strand.cancelling())
+    def is_unaware(self, child: object) -> bool:
+        """Whether a child is still running as if the turn were not cancelled."""
+        return child in self._unaware and not (isinstance(child, asyncio.Task) and child.cancelling())
 
 
 def waits_outside(task: asyncio.Task[Any]) -> bool:
@@ -135,7 +137,7 @@ def waits_outside(task: asyncio.Task[Any]) -> bool:
     if task.done() or for_a_task or type(waiter).__module__ in _OF_ASYNCIO:
         return False
     frames = [*_frames(task)]
-    # A framework's subclass of a queue has ways to wait of its own.
+    # Frameworks subclass `asyncio.Queue` with their own wait methods, so check the instance as well as the module.
     return not frames or not (_is_of_a_queue(frames[-1]) or frames[-1].f_globals.get("__name__") in _OF_ASYNCIO)
 
 

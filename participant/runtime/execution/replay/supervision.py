@@ -1,6 +1,6 @@
-"""Ends a handler that waits for a strand which has got an error, as ``queue.join()`` waits for a worker that has died.
+"""Ends a handler that is stuck on a failed child task, such as ``queue.join()`` waiting for a dead worker.
 
-The error mostly reaches the handler by itself, so it gets some time for that.
+The error usually propagates to the handler by itself, so there is a grace period first.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ log = logging.getLogger("cleancut.participant.turns")
 
 
 def end_parked(context: Context, handler: asyncio.Task[Any] | None) -> None:
-    """The turn is parked. Its handler is cancelled until it has ended."""
+    """Keep cancelling the handler of a turn that is parked for an operator, until it exits."""
     _insist(lambda: _cancel(context, handler))
 
 
-def watch_strand(context: Context, handler: asyncio.Task[Any] | None, strand: asyncio.Task[Any]) -> None:
-    """A task has ended after it got the error of a call."""
-    if handler is not None and _is_unheeded(strand):
-        _insist(lambda: context.closed or not _is_unheeded(strand) or _fail_if_stuck(context, handler, strand))
+def watch_strand(context: Context, handler: asyncio.Task[Any] | None, child: asyncio.Task[Any]) -> None:
+    """Monitor a child task that ended after a call raised, in case its exception is never retrieved."""
+    if handler is not None and _is_unheeded(child):
+        _insist(lambda: context.closed or not _is_unheeded(child) or _fail_if_stuck(context, handler, child))
 
 
 def _is_unheeded(task: asyncio.Task[Any]) -> bool:
@@ -40,24 +40,26 @@ def _is_unheeded(task: asyncio.Task[Any]) -> bool:
 
 
 def _fail_if_stuck(context: Context, handler: asyncio.Task[Any], dead: asyncio.Task[Any]) -> bool:
-    """Returns False while the turn still has something to do."""
-    order: Order = cast("Any", context.run).order
-    if order.closed:
+    """Fail the turn if it is blocked on a queue, or else warn. Return False while it still has work in progress."""
+    sequencer: Order = cast("Any", context.run).order
+    if sequencer.closed:
         return True
-    order.add_task(handler)
-    if order.calls or order.timers or order.waits_outside():
+    sequencer.add_task(handler)
+    if sequencer.calls or sequencer.timers or sequencer.waits_outside():
         return False
-    if any(map(waits_for_a_queue, list(order.tasks))):
+    if any(map(waits_for_a_queue, list(sequencer.tasks))):
         context.calls = context.calls or TurnSteps()
         context.calls.broken = dead.exception()
         _cancel(context, handler)
         end_parked(context, handler)
     else:
-        # It may wait for an event that the program sets, and look at the task afterwards.
+        # The handler may be waiting for an application event, and check the task afterwards.
         log.warning(
-            "agent %s: a task of its turn has died, and the handler waits on without knowing. Await that task, or use an "
-            "asyncio.TaskGroup", context.self_id, exc_info=dead.exception(),
-        )  # fmt: skip
+            "agent %s: a task of its turn has died, but the handler is still waiting. Await that task, or use an "
+            "asyncio.TaskGroup",
+            context.self_id,
+            exc_info=dead.exception(),
+        )
     return True
 
 
@@ -65,11 +67,11 @@ def _cancel(context: Context, handler: asyncio.Task[Any] | None) -> bool:
     return context.closed or handler is None or not handler.cancel()
 
 
-def _insist(look: Callable[[], bool]) -> None:
-    """Call a function again and again, with pauses, until it returns True."""
+def _insist(check: Callable[[], bool]) -> None:
+    """Call a function periodically until it returns True."""
 
     def due() -> None:
-        if not look():
-            _insist(look)
+        if not check():
+            _insist(check)
 
     asyncio.get_running_loop().call_later(STRANDS_PATIENCE_SECONDS, due, context=contextvars.Context())

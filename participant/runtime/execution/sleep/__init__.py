@@ -1,1 +1,1 @@
-"""Idle agents leave the memory, and wake from the store."""
+"""Evicts idle agents from memory ("sleep"), and reloads them from the store on demand ("wake")."""

@@ -1,4 +1,8 @@
-"""Keeps the records of sleeping agents out of memory: moves them into sleeper files, and merges those in the background."""
+"""Spills the records of sleeping agents to sorted files, and merges these in the background, like an LSM tree.
+
+A sleeping agent's state is only in the store, and its *record* says where. A record is *filed* once it is in a file,
+and *lifted* when that copy is superseded because the agent woke or was deleted. Tombstones hide deleted agents.
+"""
 
 from __future__ import annotations
 
@@ -26,9 +30,9 @@ class Asleep:
 
     def __init__(self) -> None:
         self.recent: dict[str, int | None] = {}
-        """Those whose records are in memory, each with the time at which its first timer is due."""
+        """Agents whose records are in memory -> when their first timer is due."""
         self.turns: dict[str, SleepingTurn] = {}
-        """Those of them that sleep in a turn."""
+        """The suspended turns of the agents in `recent`."""
         self.filed = Filed()
 
     def __contains__(self, agent: str) -> bool:
@@ -41,21 +45,21 @@ class Asleep:
         return chain(self.recent, self.filed.after(""))
 
     def after(self, start: str) -> Iterator[str]:
-        """Those behind `start`, in order."""
+        """Iterate in sorted order over the ids greater than `start`."""
         return merge(sorted(agent for agent in self.recent if agent > start), self.filed.after(start))
 
 
 class Filing:
-    """Works on one `Asleep`, until `stop`.
+    """Runs the spills and merges for one `Asleep`, until `stop`.
 
     Args:
         core: See `Core`.
         asleep: The sleeping agents.
         epoch_writer: Its capturer has the records that are in memory.
-        unread_replies: See `Sleepers.unread_replies`.
-        new_scratch: Where the files go.
-        running: Whether the agents run.
-        changed: Called when there are other files.
+        unread_replies: Sleeping agents whose stored replies have not been read yet.
+        new_scratch: Creates a temporary file.
+        running: Returns whether the agents are running.
+        changed: Called when the set of files has changed.
     """
 
     def __init__(
@@ -81,8 +85,9 @@ class Filing:
         self._adding = False
 
     def look(self) -> None:
-        """Begin the work that is due."""
-        filed, machine = self._asleep.filed, self._core.machine
+        """Start a spill or merge if one is due."""
+        filed = self._asleep.filed
+        machine = self._core.machine
         if self._adding or not self._running():
             return
         filed.plan_purge(machine.newest_epoch)
@@ -100,7 +105,7 @@ class Filing:
             await asyncio.wait(self._tasks)
 
     def stop(self) -> None:
-        """Give up all work."""
+        """Cancel all work."""
         self._stopped = True
         for task in self._tasks:
             task.cancel()
@@ -115,19 +120,21 @@ class Filing:
 
     def _is_full(self) -> bool:
         waiting = len(self._asleep.recent) + self._asleep.filed.tombstones
-        has_room = len(self._asleep.filed.views) < SLEEPER_FILES_MAX
-        return has_room and waiting >= self._epoch_writer.capturer.limits.filed_at
+        has_capacity = len(self._asleep.filed.views) < SLEEPER_FILES_MAX
+        return has_capacity and waiting >= self._epoch_writer.capturer.limits.filed_at
 
     async def _add(self) -> None:
-        asleep, capturer, here = self._asleep, self._epoch_writer.capturer, self._core.roster.by_id
+        asleep = self._asleep
+        capturer = self._epoch_writer.capturer
+        resident = self._core.roster.by_id
         self._adding = False
         if not self._running():
             return
         agents = list(islice(asleep.recent, capturer.limits.filed_at))
         records = [record for agent in agents if (record := capturer.record(agent))]
         if asleep.filed.tombstones:
-            gone = (agent for agent in asleep.filed.lifted if agent not in here and agent not in asleep.recent)
-            records += map(tombstone, gone)
+            deleted = (agent for agent in asleep.filed.lifted if agent not in resident and agent not in asleep.recent)
+            records += map(tombstone, deleted)
             asleep.filed.tombstones = 0
         if records:
             file = capturer.file(records, self._new_scratch)
@@ -137,10 +144,9 @@ class Filing:
                 asleep.turns.pop(agent, None)
                 self._unread_replies.pop(agent, None)
             if len(asleep.recent) < len(agents):
-                asleep.recent, asleep.turns = (
-                    dict(asleep.recent),
-                    dict(asleep.turns),
-                )  # a dict does not shrink by itself
+                # Copy to free memory, since a dict never shrinks.
+                asleep.recent = dict(asleep.recent)
+                asleep.turns = dict(asleep.turns)
         self._went_on()
 
     async def _merge(self, views: tuple[View, ...]) -> None:

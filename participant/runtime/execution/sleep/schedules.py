@@ -1,4 +1,7 @@
-"""After a start or an arrival, finds the sleeping agents whose class declares other schedules than they have."""
+"""Finds sleeping agents whose saved schedules differ from those that their class now declares.
+
+This runs after a start or a handover. The agents are woken in small batches, which updates their timers.
+"""
 
 from __future__ import annotations
 
@@ -18,37 +21,38 @@ if TYPE_CHECKING:
 
 PAUSE_NS: Final = 50_000_000
 _WOKEN_AT_ONCE: Final = 50
-"""That is 1,000 a second. Each stays in memory until it is idle again."""
+"""With `PAUSE_NS` between batches, 1,000 agents per second. Each stays in memory until it is idle again."""
 _SEARCHED_AT_ONCE: Final = 500
 
 
 class Behind:
-    """The sleeping agents that still have to be woken for that."""
+    """The queue of sleeping agents with outdated schedules."""
 
     def __init__(self, program: Program) -> None:
         self._declared = {
             kind: cls.__cleancut_schedules__ for cls in program.classes for kind in cls.__cleancut_kinds__
         }
         self.searches: deque[Iterator[str]] = deque()
-        """They give "" for an agent that is up to date."""
+        """Lazy scans that yield agent ids. They yield "" for an up-to-date agent, so that a batch's work is bounded."""
 
     def note(self, record: AgentSnapshot) -> None:
-        """This agent sleeps here from now on, with its record in memory."""
+        """Check a newly adopted agent whose record is in memory."""
         if self._is_behind(record.id, record.schedules):
             self.searches.append(iter((record.id,)))
 
     def note_files(self, new: Filed, all_: Filed) -> None:
-        """The agents of these files sleep here from now on. A file is read only if its summary gives a cause."""
+        """Check newly adopted record files. A file is scanned only if its summary shows an outdated schedule."""
         for view in new.views:
-            noted, kinds = view.file.summary().schedules, {kind for kind, _ in view_counts(view)[0]}
-            if any(self._is_behind(kind, marks) for kind in kinds for marks in noted.get(kind, [()])):
+            saved = view.file.summary().schedules
+            kinds = {kind for kind, _ in view_counts(view)[0]}
+            if any(self._is_behind(kind, marks) for kind in kinds for marks in saved.get(kind, [()])):
                 records = all_.records_in(view)
                 self.searches.append(
-                    each.id if each and self._is_behind(each.id, each.schedules) else "" for each in records
+                    record.id if record and self._is_behind(record.id, record.schedules) else "" for record in records
                 )
 
     def take(self) -> list[str]:
-        """The next few."""
+        """Return the next batch of agents to wake."""
         return list(islice(filter(None, islice(self._all(), _SEARCHED_AT_ONCE)), _WOKEN_AT_ONCE))
 
     def _all(self) -> Iterator[str]:

@@ -1,6 +1,8 @@
-"""Puts idle agents to sleep, and knows who sleeps and until when.
+"""Puts idle on-demand agents to sleep (evicts them from memory), and wakes them when their timers are due.
 
-An agent falls asleep only when a committed epoch has it as it is. So that writes nothing, and no crash can come in between.
+An agent sleeps only once a committed epoch contains its current state. Eviction therefore writes nothing and is
+crash-safe. What remains is the agent's *record*, which locates its state in the store. Records are kept in memory at
+first, and then *filed*: spilled to disk (`participant.runtime.execution.sleep.filing`).
 """
 
 from __future__ import annotations
@@ -42,25 +44,25 @@ if TYPE_CHECKING:
     from protocol.shards import Shards
 
 _LOOKS: Final = 4
-"""Agents are looked at so often within `idle_after`. A turn notes no time, so that it costs nothing."""
+"""Idle scans per `idle_after` period. Polling spares turns the cost of recording a timestamp."""
 _LOOK_NS_MIN: Final = 5_000_000
 _ASK_NS: Final = 1_000_000_000
-"""Between two wishes for an epoch, at least."""
+"""Minimum interval between epoch requests."""
 _FILES_WAIT_NS: Final = 15_000_000_000
-"""New sleeper files wait so long for an epoch that comes anyway. Until one has them, their records stay in memory."""
+"""How long new record files wait for a regular epoch. Their records stay in memory until an epoch has them."""
 _LOOKED_AT_ONCE: Final = 2_000
 _TURNS_AT_ONCE: Final = 128
-"""To put a turn away, or its agent to sleep, takes ten times as long as a look."""
+"""Smaller, because suspending a turn or evicting its agent takes ten times as long as checking an agent."""
 _PAUSE_NS_PER_TURN: Final = 200_000
-"""Thousands of open turns make the looks rarer. Otherwise these take the time of the epoch that they wait for."""
+"""Scans slow down with the number of open turns, so that they do not starve the epoch that they are waiting for."""
 _WOKEN_AT_ONCE: Final = 128
 _DAMAGED_SHOWN: Final = 10
 _LAST_EPOCHS: Final = 2
-"""`file_all` waits for so many epochs. The first one may have had its cut before."""
+"""How many epochs `file_all` waits for. The first may have been cut before the call."""
 
 
 class Sleepers(Part):
-    """The sleeping agents of one participant. Their records are with its `Capturer`, in memory or in files."""
+    """The sleeping agents of one participant. Their records are held by its `Capturer`, in memory or in files."""
 
     def __init__(
         self,
@@ -88,29 +90,29 @@ class Sleepers(Part):
         self._busy = busy
         """See `Participant.busy`."""
         self._guarded = guarded
-        """See `Driver.guarded`."""
+        """Wraps a timer callback so that an unexpected error ends the participant."""
         self._idle_ns = round((idle_after or 0) * 1e9)
         self.new_scratch = new_scratch
-        """Where the copies of the sleeper files go."""
+        """Creates the temporary files that hold local copies of the record files."""
         self.asleep = Asleep()
         self.unread_replies: dict[str, None] = {}
-        """Agents that have fallen asleep with replies. `StoredReplies` takes them out when it reads those. Files have a flag for that."""
+        """Agents that fell asleep with replies that `StoredReplies` has not read yet. Files have a flag instead."""
         self._filing = self._new_filing()
         self._behind = Behind(program)
         self._catch_up: Cancellable | None = None
         self._epoch_over = asyncio.Event()
         self._due: list[tuple[int, str]] = []
-        """A heap of `Asleep.recent`. An entry counts only while that says the same."""
+        """A heap of the due times in `Asleep.recent`. An entry that no longer matches it is stale."""
         self._alarm: Cancellable | None = None
         self._look: Cancellable | None = None
         self._wish: Cancellable | None = None
         self._seen: dict[AgentHost, tuple[object, int]] = {}
-        """Agent -> its `progress_of`, and since when that has been the same."""
+        """Agent -> its `progress_of` fingerprint, and when that last changed."""
         self._open = 0
-        """How many of them have an open turn."""
+        """The number of agents with an open turn in the current scan."""
         self._ask_at = 0
         self._turns = 0
-        """Of all agents, at the last look."""
+        """The scheduler's turn count at the last scan."""
 
     def _new_filing(self) -> Filing:
         return Filing(
@@ -124,14 +126,14 @@ class Sleepers(Part):
         )
 
     def adopt(self, records: Iterable[AgentSnapshot], filed: Filed) -> None:
-        """These agents of an epoch sleep here from now on. Call this after the others have got into the roster."""
+        """Take over the sleeping agents of an epoch. Call this after the awake agents have joined the roster."""
         capturer = self._epoch_writer.capturer
         capturer.filed = self.asleep.filed
         capturer.filed.extend(filed)
         self._behind.note_files(filed, self.asleep.filed)
         with collector_off():
             for record in records:
-                # The id stays and the decoded record goes. Without a copy, ids would pin all memory between them.
+                # Copy the id, which outlives the decoded record and would otherwise pin its memory arena.
                 agent = record.id.encode().decode()
                 capturer.adopt(replace(record, id=agent))
                 self._add(agent, first_timer(record), turn_of(record), replies=bool(record.replies))
@@ -149,7 +151,7 @@ class Sleepers(Part):
         return record
 
     def turn_of(self, agent: str) -> SleepingTurn | None:
-        """The turn of an agent that sleeps or wakes; None: it has none, or is awake."""
+        """Return the suspended turn of a sleeping or waking agent, if it has one."""
         if agent in self.asleep.recent:
             return self.asleep.turns.get(agent)
         host = self._core.roster.get(agent)
@@ -157,12 +159,12 @@ class Sleepers(Part):
         return None if record is None else turn_of(record)
 
     def messages_of(self, agent: str) -> tuple[Envelope, ...]:
-        """The messages of that turn and behind it, which are in no mailbox in memory."""
+        """Return a sleeping agent's unhandled messages, starting with that of its suspended turn."""
         turn = self.turn_of(agent)
         return () if turn is None else turn.messages
 
     def wake(self, agent: str) -> AgentHost | None:
-        """Begin to wake an agent, and return its host. None: it does not sleep."""
+        """Start waking an agent and return its host, or None if it is not asleep."""
         record = self.record(agent) if agent in self.asleep.recent else self.asleep.filed.lift(agent)
         if record is None:
             return None
@@ -186,13 +188,13 @@ class Sleepers(Part):
             self.remove(agent)
 
     def removed(self, hosts: Sequence[AgentHost]) -> None:
-        """See `Part`. A host with the outputs of a forgotten agent has hidden its old record, and now a tombstone must."""
+        """Add tombstones for deleted agents. Until now, the host holding their outputs hid their filed record."""
         for host in hosts:
             if host.forgotten and host.id in self.asleep.filed.lifted:
                 self.remove(host.id)
 
     def added(self, hosts: Sequence[AgentHost]) -> None:
-        """See `Part`. After a restore, the looks begin with `entered`."""
+        """Schedule an idle scan. After a restore, `entered` does that instead."""
         if self._core.machine.topology is not None and any(host.on_demand for host in hosts):
             self.watch()
 
@@ -212,7 +214,7 @@ class Sleepers(Part):
             self.wake(agent)
 
     def watch(self) -> None:
-        """There may be agents in memory that become idle."""
+        """Schedule the next idle scan, unless one is pending."""
         if self._look is None and self._idle_ns and self._program.hosted:
             at = self._core.clock.now() + max(_LOOK_NS_MIN, self._idle_ns // _LOOKS, self._open * _PAUSE_NS_PER_TURN)
             self._look = self._core.clock.call_at(at, self._guarded(self._look_at_all))
@@ -234,7 +236,9 @@ class Sleepers(Part):
 
     def halt(self) -> None:
         self.stop()
-        self.asleep, self._due, self._seen = Asleep(), [], {}
+        self.asleep = Asleep()
+        self._due = []
+        self._seen = {}
         self._behind.searches.clear()
         self._filing = self._new_filing()
 
@@ -250,12 +254,12 @@ class Sleepers(Part):
 
     @property
     def crowded(self) -> bool:
-        """Whether `file_all` is worth its time."""
+        """Whether there are enough idle agents to make `file_all` worthwhile."""
         waiting = sum(map(may_be_put_away, self._core.roster.hosts)) if self._idle_ns else 0
         return waiting + len(self._quiet()) + len(self.asleep.recent) >= self._epoch_writer.capturer.limits.filed_at
 
     async def file_all(self) -> None:
-        """Get the records of all quiet agents into files, before a handover. The next host then reads none of them."""
+        """File the records of all idle agents before a handover, so that the next host need not load them."""
         if self._idle_ns and self._scheduler.running:
             self._scheduler.put_away(self._core.roster.hosts)
         for waited in range(_LAST_EPOCHS + 1):
@@ -271,37 +275,48 @@ class Sleepers(Part):
         await self._filing.done()
 
     def _quiet(self, hosts: list[AgentHost] | None = None) -> list[AgentHost]:
-        """Those that may fall asleep now."""
-        roster, held = self._core.roster, self._scheduler.held
+        """Return the agents that are eligible to sleep now."""
+        roster = self._core.roster
+        held = self._scheduler.held
         if not (self._idle_ns and self._scheduler.running):
             return []
-        here = roster.hosts if hosts is None else [host for host in hosts if roster.get(host.id) is host]
-        return [host for host in here if host.on_demand and is_quiet(host) and host.id not in held]
+        resident = roster.hosts if hosts is None else [host for host in hosts if roster.get(host.id) is host]
+        return [host for host in resident if host.on_demand and is_quiet(host) and host.id not in held]
 
     def _look_at_all(self) -> None:
         self._epoch_writer.hurries &= self._open > _TURNS_AT_ONCE
-        before, self._seen, self._look, self._open = self._seen, {}, None, 0
+        before = self._seen
+        self._seen = {}
+        self._look = None
+        self._open = 0
         self._look_at([host for host in self._core.roster.hosts if host.on_demand], before)
 
     def _look_at(self, hosts: list[AgentHost], before: dict[AgentHost, tuple[object, int]]) -> None:
-        now, self._look = self._core.clock.now(), None
+        """Scan one batch from the end of `hosts`, and schedule the rest."""
+        now = self._core.clock.now()
+        self._look = None
         if not hosts or not self._scheduler.running:
             return
-        idle, count, turns = [], 0, 0
+        idle = []
+        count = 0
+        turns = 0
         while count < min(len(hosts), _LOOKED_AT_ONCE) and turns < _TURNS_AT_ONCE:
             count += 1
             turns += bool(hosts[-count].mailbox) and hosts[-count].may_have_slept
         self._open += turns
         for host in hosts[-count:]:
             if self._core.roster.get(host.id) is host and (is_quiet(host) or may_be_put_away(host)):
-                progress, (earlier, since) = progress_of(host), before.get(host, (None, now))
-                self._seen[host] = progress, (since := since if earlier == progress else now)
+                progress = progress_of(host)
+                earlier, since = before.get(host, (None, now))
+                if earlier != progress:
+                    since = now
+                self._seen[host] = progress, since
                 if now - since >= self._idle_ns and host.id not in self._scheduler.held:
                     idle.append(host)
         del hosts[-count:]
         if hosts:
             self._look = self._core.clock.call_at(now, self._guarded(lambda: self._look_at(hosts, before)))
-        # If all agents wait, for people perhaps, the looks go on with the next epoch or the next agent.
+        # If all agents are waiting, for example for answers, scanning stops until the next epoch or new agent.
         if self._seen or self._turns != self._scheduler.turns or self._busy():
             self._turns = self._scheduler.turns
             self.watch()
@@ -319,7 +334,7 @@ class Sleepers(Part):
             self._core.feed(EpochWanted(reason="idle agents are to leave memory"))
 
     def _rest(self, idle: list[AgentHost]) -> int:
-        """Returns how many have fallen asleep. The others need an epoch first."""
+        """Evict the agents whose state is in a committed epoch, and return their number."""
         capturer = self._epoch_writer.capturer
         saved = [host for host in idle if not self._scheduler.has_thread(host) and capturer.rest(host)]
         self._core.roster.remove(saved)
@@ -330,7 +345,7 @@ class Sleepers(Part):
             self._add(host.id, host.next_wake(), turn_at_cut(host, 0), replies=host.replies is not None)
             if host.away is not None and self._steps is not None:
                 self._steps.fell_asleep(host, host.away)
-            # Its fields point back to it, and an idle process would not collect such a circle for a long time.
+            # Break the reference cycle with its fields. An idle process rarely runs the garbage collector.
             host.state.cells = {}
         self._set_alarm()
         self._filing.look()
@@ -362,7 +377,7 @@ class Sleepers(Part):
             self._alarm.cancel()
         recent = self.asleep.recent
         if len(self._due) > 2 * len(recent):
-            self._due = sorted((at, each) for each, at in recent.items() if at is not None)
+            self._due = sorted((at, agent) for agent, at in recent.items() if at is not None)
         dues = [
             due for due in (self._due[0][0] if self._due else None, self.asleep.filed.next_due()) if due is not None
         ]
@@ -389,9 +404,10 @@ class Sleepers(Part):
             )
 
     def _wake_behind(self) -> None:
-        self._catch_up, scheduler = None, self._scheduler
+        self._catch_up = None
+        scheduler = self._scheduler
         if scheduler.running:
-            # Agents that are being handed over must come to rest, and those with messages come first.
+            # Do not disturb a handover, and give priority to agents that are waking for a message.
             if not (scheduler.held or scheduler.paused) and self._waker.reading < WAKE_READERS_MAX:
                 for agent in self._behind.take():
                     self.wake(agent)

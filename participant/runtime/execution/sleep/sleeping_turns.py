@@ -1,11 +1,12 @@
-"""Finds the turns that were put away, and lets one go on when its question has an answer.
+"""Looks up suspended turns, and resumes one when its question is answered.
 
-Such a turn is `AgentHost.away` while its agent is in memory, and `AgentSnapshot.waits` while that sleeps. The scheduler lets
-it go on when its time has come, and for a cancellation or the answer to a call, which are messages and wake the agent.
-A person's answer is no message. It is in the effect ledger, where it outlasts rollbacks, so it is looked for there.
+A turn that only waits is suspended: dropped from memory, and replayed later. It is described by `AgentHost.away` while
+its agent is in memory, and by `AgentSnapshot.waits` while the agent sleeps. The scheduler resumes it at its deadline,
+or on a cancellation or reply, which are messages and wake the agent. A person's answer is not a message: it is stored
+in the effect ledger so that it survives rollbacks, and has to be looked up there.
 
-A turn is put away as at a handover: the next epoch has its mailbox and journal. So nothing new is written, and a crash
-at any point at most runs the turn once more.
+As in a handover, the next epoch saves the turn's mailbox and journal. Suspension itself writes nothing, and a crash at
+any point at worst runs the turn once more.
 """
 
 from __future__ import annotations
@@ -38,11 +39,11 @@ if TYPE_CHECKING:
 _FIRST_PAUSE_SECONDS: Final = 0.001
 _PAUSE_SECONDS_MAX: Final = 0.2
 _LOOKS_AT_REST: Final = 20
-"""A turn that runs again also rests for moments, as while the effect ledger writes its trail."""
+"""Idle polls before a replay counts as blocked. It is also idle briefly, such as during ledger writes."""
 
 
 class SleepingTurns(Part, Sleeping):
-    """Those of one participant."""
+    """The suspended turns of one participant."""
 
     def __init__(
         self, core: Core, scheduler: TurnScheduler, sleepers: Sleepers, waker: Waker, steps: StepRunner | None
@@ -53,12 +54,12 @@ class SleepingTurns(Part, Sleeping):
         self._waker = waker
         self._steps = steps
         self._waking: dict[AgentHost, None] = {}
-        """Hosts that have come with such a turn. Some have their state by now."""
+        """Hosts that started waking with a suspended turn. Some may have finished loading."""
 
-    # --- looking ------------------------------------------------------------------------------------------------------
+    # --- queries ------------------------------------------------------------------------------------------------------
 
     def find(self, *, agent: str = "", name: str = "", before: tuple[int, str] | None = None) -> Iterator[Waiting]:
-        """Those that are not in memory now, as `find_turns` gives them. Any thread may read the result."""
+        """Search the turns of agents that are not in memory (see `find_turns`). Any thread may consume the result."""
         asleep = self._sleepers.asleep
         if agent:
             turn = self._sleepers.turn_of(agent)
@@ -68,18 +69,21 @@ class SleepingTurns(Part, Sleeping):
         )
 
     def all(self) -> Iterator[tuple[str, SleepingTurn]]:
-        """The same in any order, each once with its agent. That reads each page of a file only once."""
+        """Iterate over all such turns with their agents, unordered. Reads each file page only once."""
         filed = self._sleepers.asleep.filed
         records = filed.records() if any(view.file.has_turns for view in filed.views) else ()
-        return chain(self._unfiled(), ((each.id, turn) for each in records if (turn := turn_of(each))))
+        return chain(self._unfiled(), ((record.id, turn) for record in records if (turn := turn_of(record))))
 
     def _unfiled(self) -> list[tuple[str, SleepingTurn]]:
         records = filter(None, [host.stored for host in list(self._waking)])
-        return [*self._sleepers.asleep.turns.items(), *((each.id, turn) for each in records if (turn := turn_of(each)))]
+        return [
+            *self._sleepers.asleep.turns.items(),
+            *((record.id, turn) for record in records if (turn := turn_of(record))),
+        ]
 
     async def copies(self, origin: str) -> list[AgentHost]:
-        """The agents that sleep with a message of this task, to look at. They sleep on. Raises `Refused`."""
-        records = [*filter(None, map(self._record, sorted({each.agent for each in self.find(name=origin)})))]
+        """Load read-only copies of the sleeping agents that work on the input `origin`. Raises `Refused`."""
+        records = [*filter(None, map(self._record, sorted({waiting.agent for waiting in self.find(name=origin)})))]
         try:
             hosts = await in_thread(lambda: [*map(self._waker.copy_of, records)]) if records else []
         except Exception as error:  # noqa: BLE001 - an agent's own constructor may raise anything
@@ -91,14 +95,14 @@ class SleepingTurns(Part, Sleeping):
         return self._sleepers.record(agent) if host is None else host.stored
 
     def count(self) -> int:
-        """Of their questions."""
+        """Count the open questions of agents that are not in memory."""
         return self._sleepers.asleep.filed.questions + sum(len(turn.questions) for _, turn in self._unfiled())
 
     def count_all(self) -> int:
         return self.count() + sum(len(host.questions) for host in self._scheduler.troubled() if host.away is not None)
 
     def of(self, agent: str) -> SleepingTurn | None:
-        """An agent's turn that is put away, whether the agent is in memory or not."""
+        """Return an agent's suspended turn, whether or not the agent is in memory."""
         host = self._core.roster.get(agent)
         return host.away if host is not None and host.stored is None else self._sleepers.turn_of(agent)
 
@@ -108,22 +112,27 @@ class SleepingTurns(Part, Sleeping):
     # --- answers ------------------------------------------------------------------------------------------------------
 
     async def ask_again(self, token: str) -> None:
+        """Replay the turn with this question until it asks again, which reveals the expected answer type."""
         if not token or not self._core.machine.router.shards:
             return
         in_memory = (host.id for host in self._core.roster.hosts if token in host.questions)
-        agent = next(in_memory, "") or next((each.agent for each in self.find(name=token) if each.token == token), "")
-        loop, pause = asyncio.get_running_loop(), _FIRST_PAUSE_SECONDS
-        end, at_rest = loop.time() + ASKED_AGAIN_SECONDS, 0
+        agent = next(in_memory, "") or next(
+            (match.agent for match in self.find(name=token) if match.token == token), ""
+        )
+        loop = asyncio.get_running_loop()
+        delay = _FIRST_PAUSE_SECONDS
+        deadline = loop.time() + ASKED_AGAIN_SECONDS
+        idle_polls = 0
         while agent and (self._go_on(agent, token) or self._is_on_its_way(agent, token)):
-            if loop.time() >= end or self._core.lifetime.ended.is_set():
-                why = f"{agent} sleeps and cannot wake now, so the answer is not taken"
-                raise Refused("not-running", f"{why}. Give it again; `cleancut status` shows agents that cannot wake")
+            if loop.time() >= deadline or self._core.lifetime.ended.is_set():
+                why = f"{agent} is asleep and cannot wake now, so the answer was not accepted"
+                raise Refused("not-running", f"{why}. Try again; `cleancut status` shows agents that cannot wake")
             host = self._core.roster.get(agent)
-            at_rest = at_rest + 1 if host is not None and self._scheduler.only_waits(host) else 0
-            if at_rest > _LOOKS_AT_REST:
+            idle_polls = idle_polls + 1 if host is not None and self._scheduler.only_waits(host) else 0
+            if idle_polls > _LOOKS_AT_REST:
                 return  # new code waits for something else first
-            await asyncio.sleep(pause)
-            pause = min(1.5 * pause, _PAUSE_SECONDS_MAX)
+            await asyncio.sleep(delay)
+            delay = min(1.5 * delay, _PAUSE_SECONDS_MAX)
 
     def _is_on_its_way(self, agent: str, token: str) -> bool:
         """Whether an agent's turn is going to ask this question again, without any help."""
@@ -139,7 +148,7 @@ class SleepingTurns(Part, Sleeping):
         self._go_on(agent, token)
 
     def _go_on(self, agent: str, token: str) -> bool:
-        """Returns whether the agent's turn is put away with this question, or still wakes."""
+        """Resume the agent's suspended turn if it has this question. Return whether it does."""
         turn = self.of(agent)
         if turn is None or turn.question(token) is None:
             return False
@@ -148,7 +157,7 @@ class SleepingTurns(Part, Sleeping):
         return True
 
     def entered(self, effect: EnterTopology) -> None:
-        """See `Part`. Sleeping agents may have come, whose questions were answered after their epoch."""
+        """Check whether newly arrived sleeping agents had questions answered after their epoch."""
         del effect
         if self._steps is not None and self._scheduler.running and self.count():
             self._steps.look_for_answers()

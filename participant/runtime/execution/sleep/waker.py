@@ -1,4 +1,7 @@
-"""Reads waking agents from the store. While that fails, their messages wait, operators are told, and all other agents go on."""
+"""Loads the state of sleeping (evicted) agents from the store.
+
+A failed load is retried with backoff. Meanwhile the agent's messages wait, an alert is raised, and other agents run.
+"""
 
 from __future__ import annotations
 
@@ -42,9 +45,9 @@ log = logging.getLogger("cleancut.participant")
 _BATCH: Final = 16
 _FIRST_PAUSE_NS: Final = 50_000_000
 _SLOW_NS: Final = 5_000_000_000
-"""A store that hangs gives no error. After so long, that is an alert, too."""
+"""A load that takes this long raises an alert, since a hanging store reports no error."""
 _READERS_KEPT_NS: Final = 10_000_000_000
-"""Readers remember the indexes of packs, which take memory."""
+"""Readers are dropped after this time, because they cache the indexes of pack files."""
 _WARNED_MAX: Final = 10
 
 
@@ -75,7 +78,7 @@ class Waker(Part):
         self._turn_log = turn_log
         self._observer = observer
         self._awake = awake
-        """Called with each agent that has its state again."""
+        """Called with each agent whose state has been loaded."""
         self._store = store
         self._allowed = allow_own_pickle() if allow_cloudpickle else None
         self._context = contextvars.copy_context()
@@ -84,12 +87,12 @@ class Waker(Part):
         self._readers: list[ChunkReader] = []
         self._warned = 0
         self.reading = 0
-        """Tasks that read now."""
+        """The number of active loader tasks."""
         self.woken = 0
-        """Since this process began."""
+        """The number of agents woken since this process started."""
 
     def add(self, host: AgentHost) -> None:
-        """Read what this host's record names."""
+        """Queue a host for loading."""
         if host not in self._waits:
             self._waits[host] = _Wait(self._core.clock.now())
             self._enqueue(host)
@@ -99,7 +102,7 @@ class Waker(Part):
             self._waits.pop(host, None)
 
     def entered(self, effect: EnterTopology) -> None:
-        """See `Part`. A replay may have left agents that were waking."""
+        """Resume loading the agents that turn log replay left in the waking state."""
         del effect
         for host in self._core.roster.hosts:
             if host.stored is not None:
@@ -121,11 +124,11 @@ class Waker(Part):
                 yield Alert(kind=CANNOT_WAKE, agent=host.id, detail=wait.reason or "the store has not answered yet")
 
     def chunks(self) -> ChunkReader:
-        """A new reader of what records name."""
+        """Create a reader for stored state chunks."""
         return ChunkReader(self._store)
 
     def copy_of(self, record: AgentSnapshot) -> AgentHost:
-        """A sleeping agent to look at. It sleeps on. Blocks."""
+        """Load a copy of a sleeping agent for inspection, without waking it. Blocks."""
         host = waking(self._program.make(record.id), record)
         load_stored(host, _read(record, ChunkReader(self._store).expect(loaded_refs(record))), self._allowed)
         return host
@@ -150,7 +153,7 @@ class Waker(Part):
                 taken = (queue.popleft() for _ in range(min(_BATCH, -(-len(queue) // self.reading))))
                 batch = {host: host.stored for host in taken if host in self._waits and host.stored is not None}
                 for host, saved in zip(batch, await in_thread(_read_all, [*batch.values()], reader), strict=True):
-                    # Agents that are handed over stay as their last cut has them.
+                    # An agent that is being handed over must not change after its last cut.
                     if host in self._waits and self._scheduler.running:
                         self._load(host, saved)
             pool.append(reader)
@@ -164,10 +167,11 @@ class Waker(Part):
     def _load(self, host: AgentHost, saved: SavedAgent | SnapshotError) -> None:
         core = self._core
         if isinstance(saved, SnapshotError):
-            self._drop_readers()  # a pack that is put back may have another index
+            self._drop_readers()  # a repaired pack file may have a different index
             self._failed(host, saved)
             return
-        now, size = core.clock.now(), sum(len(data) for _, data in host.mailbox)
+        now = core.clock.now()
+        size = sum(len(data) for _, data in host.mailbox)
         try:
             load_stored(host, saved, self._allowed)
         except Exception as error:  # noqa: BLE001 - an agent's own restore() may raise anything
@@ -182,7 +186,7 @@ class Waker(Part):
         if self._turn_log is not None:
             self._turn_log.add(WokenRecord(host.id, host.agent.state_version))
         overdue = sum(timer[0] <= now for timer in host.timers)
-        what = Restoration(
+        restoration = Restoration(
             epoch=core.machine.newest_epoch,
             incarnation=core.machine.incarnation,
             host=core.id,
@@ -193,7 +197,7 @@ class Waker(Part):
             session=core.machine.session,
             slept=True,
         )
-        host.come_back(core.cluster_identity(), what, (), number=self.woken)
+        host.come_back(core.cluster_identity(), restoration, (), number=self.woken)
         self._scheduler.woken(host, size)
         self._awake(host.id)
 
@@ -212,11 +216,11 @@ def _read(record: AgentSnapshot, reader: ChunkReader) -> SavedAgent:
 
 
 def _read_all(records: list[AgentSnapshot], reader: ChunkReader) -> list[SavedAgent | SnapshotError]:
-    found: list[SavedAgent | SnapshotError] = []
+    results: list[SavedAgent | SnapshotError] = []
     reader.expect(ref for record in records for ref in loaded_refs(record))
     for record in records:
         try:
-            found.append(_read(record, reader))
+            results.append(_read(record, reader))
         except SnapshotError as error:
-            found.append(error)
-    return found
+            results.append(error)
+    return results

@@ -1,1 +1,1 @@
-"""Carries out steps and questions, and records them in an effect ledger."""
+"""Executes steps and questions, and records them in an effect ledger."""

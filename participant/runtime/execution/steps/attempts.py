@@ -1,4 +1,11 @@
-"""Does a step: claims it, calls its function, and records the end. Also asks its resolver about a claim without an end."""
+"""Executes a step: claims it, calls its function with retries, and records the outcome.
+
+A *claim* is a durable entry in the effect ledger, written under the step's id (its *token*) before the function runs. A
+claim without an outcome is *in doubt*: the call may or may not have taken effect. An idempotent step is then called
+again. Otherwise the step's *resolver*, a user function, is asked; if it cannot tell, the turn is parked for an
+operator. The decision table is `participant.agents.steps.table`. A step's `Course` summarizes its attempts for the
+history.
+"""
 
 from __future__ import annotations
 
@@ -70,27 +77,30 @@ log = logging.getLogger("cleancut.participant.steps")
 _NO_HOOKS: Final = nullcontext()
 _CLAIM_ID_BYTES: Final = 8
 CLAIM_FRESH_NS: Final = 500_000_000
-"""An older claim is confirmed before the call. This process may have been frozen since and declared dead, and another
-one may be about to make the same call. The value is less than the time after which a process is declared dead."""
+"""A claim older than this is confirmed before the call.
+
+This process may have been frozen and declared dead since, and another may be about to make the same call. The value is
+below the failure detection timeout.
+"""
 _LONG_AGO: Final = -(1 << 62)
 _CONFIRMS_MAX: Final = 3
-"""A claim is confirmed at most so often, even if the ledger is so slow that it is old again each time."""
+"""Limits confirmations when the ledger is so slow that the claim is stale again after each one."""
 
 
 class _NotBegun(Exception):
-    """A function was not called after all: while it waited to begin, the lease ran out or its agent moved."""
+    """The function was not called: while it waited to start, the lease expired or its agent moved."""
 
 
 class StepCaller:
-    """Does steps.
+    """Executes the steps of one participant.
 
     Args:
         ledger: The effect ledger that records them.
-        places: Knows what undone turns have left.
-        gate: Has the threads, and knows of drains.
+        places: Knows the steps of turns that were rolled back.
+        gate: Provides threads, and stops retries during a drain.
         pause: Waits between two attempts. Called with the step and nanoseconds.
-        hooks: They go around each call of a step's function or resolver.
-        lease: Says when a step that must not be repeated may begin; None: always.
+        hooks: Wrap each call of a step's function or resolver.
+        lease: Must be held to start a non-idempotent step. None disables the check.
     """
 
     def __init__(
@@ -112,28 +122,30 @@ class StepCaller:
         self._timers = LateTimers()
         self.counts = dict.fromkeys(("steps_done", "steps_replayed", "steps_in_doubt", "steps_diverged"), 0)
         self.times = TimesByName()
-        """Of attempts, by the step's name."""
+        """Attempt durations by step name."""
         self.inner: dict[str, InnerSteps] = {}
-        """The steps that are taking steps themselves, by token."""
+        """The running steps that have nested steps, by token."""
         self._claiming: dict[bytes, asyncio.Event | None] = {}
-        """Claims without an answer, by their ids. An event is made only if somebody waits."""
+        """Claims in flight, by claim id. The event is created only when there is a waiter."""
 
     async def wait_claimed(self) -> None:
-        """Wait until the ledger has the claims that are under way now."""
+        """Wait until the ledger has acknowledged the claims that are in flight now."""
         for claim in list(self._claiming):
             if claim in self._claiming:
                 answered = self._claiming[claim] = self._claiming[claim] or asyncio.Event()
                 await answered.wait()
 
     async def perform(self, context: Context, do: Do, facts: Facts | None, step: RunningStep) -> Known:
-        """Claim a step, and do it if the table says so. Returns its end, or the claim about which the table is to be asked.
+        """Claim a step and run it if that is safe. Return its outcome, or a claim for the caller to decide on.
 
         Raises:
             Parking: Its resolver cannot tell, or a step inside it has parked.
             StepSuspended: A drain has stopped it between two attempts.
             Exception: The error that the function raised at its last attempt.
         """
-        ledger, call, token = self._ledger, step.call, step.token
+        ledger = self._ledger
+        call = step.call
+        token = step.token
         entry = ledger.new_entry(step.agent, context, call, token)
         entry.reason = do.doubt if do.for_a_person else ""
         self._claiming[entry.claim_id] = None
@@ -154,7 +166,7 @@ class StepCaller:
                 answered.set()
         fp("effect.claimed")
         if not step.has_started:
-            await asyncio.sleep(0)  # with a ledger in memory, a handler's steps would never let the event loop go on
+            await asyncio.sleep(0)  # with an in-memory ledger, steps would otherwise never yield to the loop
         if isinstance(answer, Claimed):
             if not do.doubt:
                 return await self._attempts(step, context, entry.claim_id, asked_at)
@@ -166,18 +178,26 @@ class StepCaller:
             return answer
         if call.course is not None:
             meet(call.course, answer.entry)
-        # The table is asked here, so that the step gets its end even if its turn has stopped waiting.
+        # Decide here, so that the step gets an outcome even if its turn has stopped waiting.
         verdict = decide(call, Facts(agent=step.agent, claimed=answer))
         if not isinstance(verdict, Resolve):
             return answer
-        claim, moved = verdict.claim, facts is not None and bool(facts.unheard)
+        claim = verdict.claim
+        moved = facts is not None and bool(facts.unheard)
+        # The claim's owner may still start the call until its lease expires, which would falsify the resolver's answer.
         if lease is not None and (moved or (ledger.backend.shared and claim.session != entry.session)):
             await lease.outwait_others(moved=moved or claim.participant != entry.participant)
         if facts is not None and facts.may_lack_calls():
             call.with_steps = call.with_steps and WithSteps(lambda _: False)  # a step inside it may be unknown here
         error = last_error(run_of(context), call, claim.claim_id)
-        found = await self._reconcile(step, context, claim.claim_id, f"raised {error}" if error else verdict.doubt)
-        return await self._attempts(step, context, found, _LONG_AGO) if isinstance(found, bytes) else found
+        outcome_or_claim = await self._reconcile(
+            step, context, claim.claim_id, f"raised {error}" if error else verdict.doubt
+        )
+        return (
+            await self._attempts(step, context, outcome_or_claim, _LONG_AGO)
+            if isinstance(outcome_or_claim, bytes)
+            else outcome_or_claim
+        )
 
     async def _mark_as_blocked(self, claim: Known, gaps: tuple[str, ...]) -> Known:
         """Record that only these gaps kept a new claim from being used, so that closing them can release it."""
@@ -190,16 +210,19 @@ class StepCaller:
         return Known(taken.entry, claim.doubt) if isinstance(taken, Claimed) else claim
 
     async def _read_released(self, step: RunningStep, context: Context, course: Course) -> None:
-        """A new claim replaces a released one, which alone may know of earlier calls, and of who has released it."""
-        run, call = run_of(context), step.call
-        without_end = run.has_past and call.position not in run.earlier.ranks
-        if without_end or (call.turn_id, step.token) in self._places.released:
+        """Copy the attempt history from a released claim, before the new claim overwrites it."""
+        run = run_of(context)
+        call = step.call
+        unfinished = run.has_past and call.position not in run.earlier.ranks
+        if unfinished or (call.turn_id, step.token) in self._places.released:
             entry = await self._ledger.ask(partial(self._ledger.backend.entry, step.token))
             if entry is not None and entry.state is State.RELEASED:
                 meet(course, entry)
 
     async def make_again(self, context: Context, do: Do, step: RunningStep) -> Known:
-        """Make an idempotent call once more, while the first one may hang. Both have the same claim, and the first end counts.
+        """Repeat an idempotent call while the first may be hanging.
+
+        Both share the claim, and the first outcome wins.
 
         Raises:
             Exception: The error that the function raised at its last attempt.
@@ -210,7 +233,7 @@ class StepCaller:
         return Known(entry) if entry.ended else await self._attempts(step, context, entry.claim_id, _LONG_AGO)
 
     async def run_again(self, context: Context, call: StepCall, token: str) -> Any:  # noqa: ANN401 - the user's own
-        """Run the function of a step that has its end. It finds its inner steps, and its own end is not recorded."""
+        """Rerun the function of a finished step. Its nested steps are replayed, and the outcome is not recorded."""
         if call.needs_thread:
             release_threads(context)
         with InnerSteps(context, call, token, self.inner) as inner, StepSource():
@@ -225,7 +248,7 @@ class StepCaller:
         function: Callable[..., Any],
         *rest: Any,  # noqa: ANN401 - as for `_limited`
     ) -> Awaitable[Any]:
-        """As `_limited`. The agent's workspaces are saved afterwards."""
+        """Like `_limited`, but save the agent's workspaces afterwards."""
 
         def make(function: Callable[..., Any]) -> Awaitable[Any]:
             return self._limited(call, function, call.arguments, *rest)
@@ -235,41 +258,57 @@ class StepCaller:
         return files_of(context).manager.steps.call(context, call, token, function, make)
 
     async def call_again(self, context: Context, call: StepCall, token: str) -> None:
-        """Run the function of a step that has its result, for the calls that it makes. The recorded result stands."""
+        """Rerun a finished step's function to repeat its agent calls. The recorded result is kept."""
         try:
             await self.run_again(context, call, token)
         except Parking:
             raise
         except Exception as error:  # noqa: BLE001 - the user's code
             log.warning(
-                "agent %s: step %s has run again for the calls that a rollback has undone, and some may be missing: %s",
-                context.self_id, call.name, describe(error),
-            )  # fmt: skip
+                "agent %s: step %s failed while repeating calls that a rollback undid, so some may be missing: %s",
+                context.self_id,
+                call.name,
+                describe(error),
+            )
 
     async def _attempts(self, step: RunningStep, context: Context, claim_id: bytes, asked_at: int) -> Known:
-        call, token, attempt = step.call, step.token, 1
+        """Run the retry loop under a claim that was last confirmed at `asked_at`."""
+        call = step.call
+        token = step.token
+        attempt = 1
         lease = None if call.idempotent else self._lease
         check = partial(self._begins, lease, step)
         while True:
             if lease is not None and not lease.use():
                 await lease.wait()
-            if (began := self._ledger.now()) - asked_at >= CLAIM_FRESH_NS and not call.idempotent:
-                found = await self._confirm(step, context, claim_id, asked_at)
-                if not isinstance(found, bytes):
-                    return found
-                claim_id, began = found, self._ledger.now()
-            doubtful, before, call.claim = True, step.source, claim_id
-            if before is not None and before.number and (caller := context.host.caller) and caller.streams:
-                caller.streams.step_again(context, before, call.name)
-            source = step.source = StepSource(None if before is None else before.usage)
-            source.unheard, step.calling = not step.waiters, True
+            began = self._ledger.now()
+            if began - asked_at >= CLAIM_FRESH_NS and not call.idempotent:
+                outcome_or_claim = await self._confirm(step, context, claim_id, asked_at)
+                if not isinstance(outcome_or_claim, bytes):
+                    return outcome_or_claim
+                claim_id = outcome_or_claim
+                began = self._ledger.now()
+            doubtful = True
+            previous_source = step.source
+            call.claim = claim_id
+            if (
+                previous_source is not None
+                and previous_source.number
+                and (caller := context.host.caller)
+                and caller.streams
+            ):
+                caller.streams.step_again(context, previous_source, call.name)
+            source = step.source = StepSource(None if previous_source is None else previous_source.usage)
+            source.unheard = not step.waiters
+            step.calling = True
             if self._lease is not None:
                 self._lease.calls += 1
             try:
                 nests = call.idempotent or call.with_steps is not None
-                around = InnerSteps(context, call, token, self.inner) if nests else _NO_HOOKS
-                with self._hooked(context, call, token, attempt, source.usage), around as inner, source:
-                    function, keywords = self._own(call.function, call, context, token), self._keywords(call, token)
+                nesting = InnerSteps(context, call, token, self.inner) if nests else _NO_HOOKS
+                with self._hooked(context, call, token, attempt, source.usage), nesting as inner, source:
+                    function = self._own(call.function, call, context, token)
+                    keywords = self._keywords(call, token)
                     try:
                         if context.host.files is None:
                             value = await self._limited(
@@ -288,7 +327,7 @@ class StepCaller:
                 continue
             except Parking:
                 cut_off(run_of(context), call)
-                raise  # of a step inside this one
+                raise  # a nested step has parked the turn
             except (StepFailed, Rejected) as error:
                 self._came_about(call, RAN, claim_id)
                 return await self._end(token, claim_id, State.FAILED, result=encode_error(error), reason=str(error))
@@ -306,16 +345,16 @@ class StepCaller:
                 step.calling = False
                 if self._lease is not None:
                     self._lease.calls -= 1
-            last = attempt >= call.retry.attempts or step.elsewhere
+            is_last = attempt >= call.retry.attempts or step.elsewhere
             # After `NotDone` the next attempt has the same claim.
             how = IN_DOUBT if doubtful and not call.repeatable else RAN
-            notes = self._came_about(call, how, claim_id if doubtful or last else b"")
-            if last:
+            notes = self._came_about(call, how, claim_id if doubtful or is_last else b"")
+            if is_last:
                 if not doubtful:
                     await self._end(token, claim_id, State.RELEASED, reason=notes)
                 raise failure
             log.info("agent %s: step %s failed, attempt %d: %s", step.agent, call.name, attempt, describe(failure))
-            if call.turn_id == context.turn_id:  # else the turn has gone on without it, through a commit
+            if call.turn_id == context.turn_id:  # otherwise the turn has committed without this step
                 has_raised(run_of(context), call, failure)
             await self._pause(step, call.retry.backoff.wait_ns(attempt))
             if self._gate.stops_retries(step):
@@ -323,30 +362,39 @@ class StepCaller:
                     # Only this process knows that nothing has happened under the claim.
                     await self._end(token, claim_id, State.RELEASED, reason=self._came_about(call, RAN, claim_id))
                 raise StepSuspended
-            attempt, asked_at = attempt + 1, _LONG_AGO
+            attempt = attempt + 1
+            asked_at = _LONG_AGO
             if doubtful:
-                found = await self._reconcile(step, context, claim_id, f"raised {describe(failure)}")
-                if not isinstance(found, bytes):
-                    return found
-                claim_id = found
+                outcome_or_claim = await self._reconcile(step, context, claim_id, f"raised {describe(failure)}")
+                if not isinstance(outcome_or_claim, bytes):
+                    return outcome_or_claim
+                claim_id = outcome_or_claim
 
     def _begins(self, lease: LeaseKeeper | None, step: RunningStep) -> None:
-        """Count a call of a step's function, after a last look in its own thread: it may have waited long for one."""
+        """Recheck the lease and count the call.
+
+        Runs in the step's thread, since the wait for one may have been long.
+        """
         if lease is not None and (not lease.holds() or step.elsewhere):
             raise _NotBegun("the participant's lease has run out, or the agent has moved, so the call was not made")
         if (course := step.call.course) is not None:
-            course.how, course.runs, course.claim = "", course.runs + 1, b""
+            course.how = ""
+            course.runs = course.runs + 1
+            course.claim = b""
 
     @staticmethod
     def _came_about(call: StepCall, how: str, claim_id: bytes, notes: str = "") -> str:
-        """Note for the history what has come of a claim. Returns the notes for its end."""
-        if (course := call.course) is None or call.begun_by is None:
+        """Record a claim's result in the attempt summary. Return the notes to store with the outcome."""
+        course = call.course
+        if course is None or call.begun_by is None:
             return notes
-        course.how, course.incarnation, course.claim = how, call.begun_by.incarnation, claim_id
+        course.how = how
+        course.incarnation = call.begun_by.incarnation
+        course.claim = claim_id
         return course.after(notes)
 
     async def _confirm(self, step: RunningStep, context: Context, claim_id: bytes, asked_at: int) -> Known | bytes:
-        """Check before a call that the claim is still ours. Returns its id, or the end that somebody else has given the step.
+        """Verify that this process still owns the claim. Return its id, or an outcome that was recorded elsewhere.
 
         Raises:
             FencedError: Another process has taken the step over.
@@ -371,7 +419,7 @@ class StepCaller:
         return await self._ledger.backend.take(token, self._ledger.fence(), claim_id, before=claim_id)
 
     async def _claim_again(self, step: RunningStep, context: Context, released: Entry) -> bytes | None:
-        """Claim a step again after an operator has said that it did not happen. None: somebody else has claimed it."""
+        """Claim a step again after an operator has released it. Return None if another claim got there first."""
         entry = self._ledger.new_entry(step.agent, context, step.call, released.token)
         if step.call.course is not None:
             meet(step.call.course, released)
@@ -381,22 +429,26 @@ class StepCaller:
         return entry.claim_id if isinstance(again, Claimed) else None
 
     async def _record(self, step: RunningStep, claim_id: bytes, value: object, note: str = "") -> Known:
-        agent, call, token = step.agent, step.call, step.token
+        agent = step.agent
+        call = step.call
+        token = step.token
         try:
             data = encode_result(call.result, value, agent, call.name, call.codec)
         except Unsavable as error:
-            # The step has happened, so it must not be done again. This error is its end.
+            # The step has taken effect and must not run again, so this error is its final outcome.
             return await self._end(token, claim_id, State.FAILED, reason=f"{DONE_BUT}{error}")
         self.counts["steps_done"] += 1
         return await self._end(token, claim_id, State.DONE, result=data, reason=note)
 
-    async def _reconcile(self, step: RunningStep, context: Context, before: bytes, what: str) -> Known | bytes:
-        """Find out what became of a claim without an end. Returns the step's end, or a claim id with which to make the call.
+    async def _reconcile(self, step: RunningStep, context: Context, old_claim_id: bytes, cause: str) -> Known | bytes:
+        """Resolve a claim that is in doubt. Return the step's outcome, or a new claim id under which to call it.
 
         Raises:
-            StepUndecided: Nobody here can tell.
+            StepUndecided: The outcome cannot be determined.
         """
-        agent, call, token = step.agent, step.call, step.token
+        agent = step.agent
+        call = step.call
+        token = step.token
         claim_id = secrets.token_bytes(_CLAIM_ID_BYTES)
         value: object = None
         resolved = False
@@ -405,49 +457,50 @@ class StepCaller:
             release_threads(context)
             if step.slot is not None:
                 step.slot.release()
-            value = await self._resolve(agent, context, call, token, what)
+            value = await self._resolve(agent, context, call, token, cause)
             resolved = not isinstance(value, DidNotHappen)
+        # Compare-and-swap on the claim id, so that only one process acts on the resolver's answer.
         taken = await self._ledger.ask(
-            lambda: self._ledger.backend.take(token, self._ledger.fence(), claim_id, before=before)
+            lambda: self._ledger.backend.take(token, self._ledger.fence(), claim_id, before=old_claim_id)
         )
         if not isinstance(taken, Claimed):
             if taken.entry.ended:
                 return taken
             if taken.entry.state is State.CLAIMED:
-                raise self._undecided(agent, call, token, what, "somebody else goes on with it")
+                raise self._undecided(agent, call, token, cause, "another process is running it")
             again = await self._claim_again(step, context, taken.entry)
             if again is None:
-                raise self._undecided(agent, call, token, what, "somebody else took it over")
+                raise self._undecided(agent, call, token, cause, "another process took it over")
             return again
         if resolved:
             return await self._record(step, claim_id, value, self._came_about(call, RESOLVED, claim_id))
         return claim_id
 
-    async def _resolve(self, agent: str, context: Context, call: StepCall, token: str, what: str) -> object:
+    async def _resolve(self, agent: str, context: Context, call: StepCall, token: str, cause: str) -> object:
         if call.with_steps is not None:
             claimed = await self._ledger.ask(lambda: self._ledger.backend.entries((State.CLAIMED,)))
             again = call.with_steps.again(run_of(context).begun_inside(call.inside, claimed))
             if isinstance(again, InDoubt):
-                raise self._undecided(agent, call, token, what, again.reason)
+                raise self._undecided(agent, call, token, cause, again.reason)
             if again:
                 return DidNotHappen()
         if call.resolve is None:
-            raise self._undecided(agent, call, token, what)
+            raise self._undecided(agent, call, token, cause)
         try:
             with self._hooked(context, call, token, attempt=0, usage={}):
                 value = await self._limited(call, self._own(call.resolve, call, context, token), (token,), {})
         except Exception as error:
-            why = f"its resolver raised {describe(error)}; it is asked again, with pauses, until it answers"
-            undecided = self._undecided(agent, call, token, what, why)
+            why = f"its resolver raised {describe(error)}; it is retried with backoff until it answers"
+            undecided = self._undecided(agent, call, token, cause, why)
             undecided.passing = True
             raise undecided from error
         if isinstance(value, InDoubt) or value is InDoubt:
             reason = value.reason if isinstance(value, InDoubt) and value.reason else "its resolver cannot tell"
-            raise self._undecided(agent, call, token, what, reason)
+            raise self._undecided(agent, call, token, cause, reason)
         return DidNotHappen() if value is DidNotHappen else value
 
     def _own(self, function: Callable[..., Any], call: StepCall, context: Context, token: str) -> Callable[..., Any]:
-        """A step's function or resolver; where a recorded moment goes on, its stand-in."""
+        """Return a step's function or resolver, or the fake that replaces it in a test."""
         return function if self._instead is None else self._instead(function, call, context.self_id, token)
 
     def _hooked(
@@ -484,26 +537,26 @@ class StepCaller:
         time counts from when the function begins, so the wait for a thread is no part of it.
 
         Raises:
-            TimeoutError: The call took longer. A plain function runs on in its thread.
+            TimeoutError: The call took longer. A plain function keeps running in its thread.
         """
         limit = TimeLimit(call.name, call.default_seconds if call.timeout_ns is None else call.timeout_ns / 1e9)
         limit.inner = inner
-        make = partial(self._call, call, function, arguments, keywords, limit, check, inner, slot)
-        made = watched(call.name, make, (*arguments, *keywords.values()))
+        start = partial(self._call, call, function, arguments, keywords, limit, check, inner, slot)
+        coroutine = watched(call.name, start, (*arguments, *keywords.values()))
         if call.timeout_ns is None:
             limit.is_default = True
             # Most calls have no limit of their own, so they do not pay for a second task.
-            return await limit.within(made, self._timers, "; timeout=... sets another limit")
-        called = asyncio.get_running_loop().create_task(made)
-        called.add_done_callback(_look_at)
+            return await limit.within(coroutine, self._timers, "; timeout=... sets another limit")
+        task = asyncio.get_running_loop().create_task(coroutine)
+        task.add_done_callback(_look_at)
         try:
-            await limit.within(asyncio.wait({called}), self._timers)
+            await limit.within(asyncio.wait({task}), self._timers)
         except TimeoutError:
-            if not called.done():
+            if not task.done():
                 raise
         finally:
-            called.cancel()
-        return called.result()
+            task.cancel()
+        return task.result()
 
     async def _call(
         self,
@@ -516,7 +569,8 @@ class StepCaller:
         inner: InnerSteps | None,
         slot: Slot | None,
     ) -> Any:  # noqa: ANN401 - the user's own
-        inside, context = IN_STEP.set(call.name), INNER.set(None if inner is None else inner.context)
+        inside = IN_STEP.set(call.name)
+        context = INNER.set(None if inner is None else inner.context)
         lane = LANE.set(NO_LANE if inner is None else None)
         try:
             if call.is_async if function is call.function else is_async(function):
@@ -535,8 +589,8 @@ class StepCaller:
                 slot = self._gate.slots.request(call.name, urgent=True)
             if inner is not None:
                 inner.context.release_thread = slot.release_early
-            found = await limit.in_thread(slot, work, check)
-            return await found if hasattr(found, "__await__") else found
+            result = await limit.in_thread(slot, work, check)
+            return await result if hasattr(result, "__await__") else result
         except EXITS as error:
             raise contained(error) from error
         finally:
@@ -548,34 +602,35 @@ class StepCaller:
         return {**call.keywords, "token": token} if call.wants_token else call.keywords
 
     async def _end(self, token: str, claim_id: bytes, state: State, *, result: bytes = b"", reason: str = "") -> Known:
-        """If somebody else has given the step an end meanwhile (an operator, or a newer process), that one counts."""
+        """Record an outcome. If an operator or a newer process has recorded one meanwhile, that one wins."""
         ledger = self._ledger
         if state is not State.RELEASED:
             fp("effect.before_record")
-        found = await ledger.ask(
+        response = await ledger.ask(
             lambda: ledger.backend.end(token, ledger.fence(), claim_id, state, result=result, reason=reason),
             at_once=True,
         )
-        if not isinstance(found, Claimed) and not found.entry.ended:
-            raise _taken_over(found.entry)
+        if not isinstance(response, Claimed) and not response.entry.ended:
+            raise _taken_over(response.entry)
         if state is not State.RELEASED:
             fp("effect.recorded")
-        return Known(found.entry)
+        return Known(response.entry)
 
-    def _undecided(self, agent: str, call: StepCall, token: str, what: str, why: str = "") -> StepUndecided:
+    def _undecided(self, agent: str, call: StepCall, token: str, cause: str, detail: str = "") -> StepUndecided:
         self.counts["steps_in_doubt"] += 1
-        doubt = what if what.startswith("may ") else f"{what.rstrip('.')}, so it may or may not have happened"
+        doubt = cause if cause.startswith("may ") else f"{cause.rstrip('.')}, so it may or may not have happened"
         undecided = StepUndecided(agent, call.name, token, call.intent, call.result)
-        return undecided.saying(f"`{plain_name(call.name)}` {doubt}{why and '; '}{why}")
+        return undecided.saying(f"`{plain_name(call.name)}` {doubt}{detail and '; '}{detail}")
 
 
 def _look_at(task: asyncio.Task[Any]) -> None:
-    """Mark a task's error as seen, since perhaps nobody awaits it."""
+    """Mark a task's exception as retrieved, since it may never be awaited."""
     if not task.cancelled():
         task.exception()
 
 
 def _taken_over(entry: Entry) -> FencedError:
     return FencedError(
-        f"step {entry.name} of {entry.agent} is under way here, and session {entry.session} of {entry.participant} has taken it over"
+        f"step {entry.name} of {entry.agent} is running here, but session {entry.session} of {entry.participant} "
+        "has taken it over"
     )

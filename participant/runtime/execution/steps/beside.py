@@ -1,7 +1,8 @@
-"""Lets the tools beside a step in doubt come to their ends, before that step parks the turn.
+"""Lets concurrent tools finish before a step in doubt parks their turn.
 
-Parking cuts off each step that takes steps. One that must not be repeated is then in doubt itself. So of two such tools,
-each would cut the other off as soon as a person has settled that.
+A step is in doubt if it is unknown whether it took effect. Its turn is then parked until an operator settles it.
+Parking interrupts every step that has nested steps, such as an agent framework's tool, and a non-repeatable one is then
+in doubt too. Two such tools would keep interrupting each other each time that one is settled.
 """
 
 from __future__ import annotations
@@ -26,35 +27,39 @@ _LOOKS_PER_SECOND: Final = 5
 _LOOKS_MAX: Final = PARKING_WAIT_SECONDS_MAX * _LOOKS_PER_SECOND
 
 
-async def is_settled_meanwhile(run: Run, begun: Begun, why: StepUndecided, ledger: LedgerClient) -> bool:
-    """Wait while a tool works. `begun` is the step in doubt, or one around it. False: the turn is to be parked."""
-    begun.parks = True
+async def is_settled_meanwhile(run: Run, operation: Begun, undecided: StepUndecided, ledger: LedgerClient) -> bool:
+    """Wait while another tool is running. Return True if the step was settled meanwhile, or False to park the turn."""
+    operation.parks = True
     try:
-        while run.top.cancellation is None and why.looks < _LOOKS_MAX and (tool := _tool_at_work(run.top)):
-            why.looks += 1
-            if why.looks == _LOOKS_PER_SECOND:
-                log.warning("the turn is parked when `%s` has ended: %s", tool, why)
+        while run.top.cancellation is None and undecided.looks < _LOOKS_MAX:
+            tool = _tool_at_work(run.top)
+            if not tool:
+                break
+            undecided.looks += 1
+            if undecided.looks == _LOOKS_PER_SECOND:
+                log.warning("the turn is parked when `%s` has ended: %s", tool, undecided)
             await ledger.sleep(1_000_000_000 // _LOOKS_PER_SECOND)
-            entry = await ledger.ask(lambda: ledger.backend.entry(why.token))
+            entry = await ledger.ask(lambda: ledger.backend.entry(undecided.token))
             run.cancel_if_over()
             if entry is not None and entry.settled and entry.state is not State.CLAIMED:
                 return True
         return False
     finally:
-        begun.parks = False
+        operation.parks = False
 
 
 def _tool_at_work(top: Run) -> str:
-    for run, begun in top.at_work():
-        if isinstance(call := begun.call, StepCall) and call.with_steps and not call.idempotent and _works(run, begun):
+    for run, operation in top.at_work():
+        call = operation.call
+        if isinstance(call, StepCall) and call.with_steps and not call.idempotent and _works(run, operation):
             return plain_name(call.name)
     return ""
 
 
-def _works(run: Run, begun: Begun) -> bool:
-    """False if it only waits for a person, another agent or time, which may take days."""
-    if begun.parks or not isinstance(begun.call, StepCall):
+def _works(run: Run, operation: Begun) -> bool:
+    """Whether a step is doing work, as opposed to waiting for a person, an agent or a sleep, which may take days."""
+    if operation.parks or not isinstance(operation.call, StepCall):
         return False
-    inner = (each for each in map(run_of, run.inner) if each.step is begun.call)
-    calls = [(each, call) for each in inner for owner, call in each.at_work() if owner is each]
-    return not calls or any(_works(*each) for each in calls)
+    inner = (nested for nested in map(run_of, run.inner) if nested.step is operation.call)
+    calls = [(nested, call) for nested in inner for owner, call in nested.at_work() if owner is nested]
+    return not calls or any(_works(*nested_call) for nested_call in calls)

@@ -1,6 +1,10 @@
-"""Leads each step and question of a turn to its end: reads what is known, asks the table, and does what that says.
+"""Drives each step and question to its outcome: gathers facts, consults the decision table, and acts on its verdict.
 
-The table is `participant.agents.steps.table`. Nothing here decides whether a step has happened.
+All decisions about whether a step has happened are in `participant.agents.steps.table`. The facts come from the turn's
+journal, which rolls back with the agent, and from the effect ledger, which does not.
+
+A *token* is a step's id in the ledger. It is derived from the step's position in its turn and from its *round*, which
+advances when a failed step is retried from a dead letter. A *gap* is a period for which ledger records may be missing.
 """
 
 from __future__ import annotations
@@ -73,7 +77,7 @@ _NO_JOURNAL: Final[dict[Position, FinishedStep]] = {}
 
 
 class _Way(msgspec.Struct):
-    """One call on its way to its end."""
+    """The state of one step or question while it is being dispatched."""
 
     host: AgentHost
     context: Context
@@ -82,12 +86,12 @@ class _Way(msgspec.Struct):
     begun: Begun
     call: Call
     token: str = ""
-    """The one that it has, as far as that is known."""
+    """The call's token, as far as it is known yet."""
     facts: Facts | None = None
-    """None: it certainly has no past."""
+    """What is known about earlier executions. None on the fast path, where there are none."""
     claimed: Known | None = None
     undone: tuple[Effect, bool] | None = None
-    """See `participant.agents.undo.keeper.Keeper.undone_step`."""
+    """A matching step from a turn that was undone, and whether the match is certain."""
 
 
 class Dispatcher:
@@ -113,22 +117,24 @@ class Dispatcher:
         self._questions = questions
         self._cluster = cluster
         self.gaps = NO_GAPS
-        """As the coordinators have told them."""
+        """The gaps, as last reported by the coordinators."""
 
-    async def lead(self, context: Context, calls: TurnSteps, run: Run, begun: Begun, call: Call) -> Any:  # noqa: ANN401 - the call's own type
-        """Return what a step or a question returns, or raise what it raises."""
+    async def lead(self, context: Context, calls: TurnSteps, run: Run, operation: Begun, call: Call) -> Any:  # noqa: ANN401 - the call's own type
+        """Execute or replay a step or question, and return its result or raise its error."""
         context.check_open()
         host: AgentHost = context.host  # type: ignore[assignment]  # `cast` is a call, and each step comes here
-        way, position = _Way(host, context, calls, run, begun, call), call.position
-        call.turn_id, call.begun_by = context.turn_id, self._ledger.fence()
+        state = _Way(host, context, calls, run, operation, call)
+        position = call.position
+        call.turn_id = context.turn_id
+        call.begun_by = self._ledger.fence()
         may_be_held = run.cancellation or (context.within and run.top.cancellation)
         if host.undo is not None:
-            way.undone = host.undo.undone_step(call)
-        may_be_known = run.has_past or call.key or host.undone or host.unheard or way.undone
+            state.undone = host.undo.undone_step(call)
+        may_be_known = run.has_past or call.key or host.undone or host.unheard or state.undone
         if may_be_known or may_be_held or host.beginning or self.gaps.open:
-            self._enter(way)
+            self._enter(state)
         else:
-            way.token = call.place = self.token_at(host, context, position, 0)
+            state.token = call.place = self.token_at(host, context, position, 0)
             calls.tokens[call.place] = None
         calls.asked.add(position)
         calls.running += 1
@@ -138,39 +144,40 @@ class Dispatcher:
             if host.files is not None and isinstance(call, StepCall):
                 await host.files.manager.steps.enter(context, call)
                 context.check_open()
-                way.facts = way.facts and self._facts(way)
-            verdict = decide(call, way.facts)
+                state.facts = state.facts and self._facts(state)
+            verdict = decide(call, state.facts)
             while not isinstance(verdict, Recorded):
                 try:
-                    await (self._do(way, verdict) if isinstance(verdict, Do) else self._act(way, verdict))
+                    await (self._do(state, verdict) if isinstance(verdict, Do) else self._act(state, verdict))
                 except StepSuspended:
-                    way.claimed = None
-                except StepUndecided as why:
-                    if not await is_settled_meanwhile(run, begun, why, self._ledger):
+                    state.claimed = None
+                except StepUndecided as undecided:
+                    if not await is_settled_meanwhile(run, operation, undecided, self._ledger):
                         raise
-                    self._enter(way)
-                verdict = decide(call, self._facts(way) if way.facts else way.claimed)
-            end = verdict.end if way.claimed is None else self._with_course(way, way.claimed.entry, verdict.end)
-            if (
-                isinstance(call, StepCall)
-                and (end.reason or call.again or run.cancellation)
-                and (again := self._again(way, call, end))
-            ):
+                    self._enter(state)
+                verdict = decide(call, self._facts(state) if state.facts else state.claimed)
+            outcome = (
+                verdict.end if state.claimed is None else self._with_course(state, state.claimed.entry, verdict.end)
+            )
+            again = None
+            if isinstance(call, StepCall) and (outcome.reason or call.again or run.cancellation):
+                again = self._again(state, call, outcome)
+            if again and isinstance(call, StepCall):
                 result = await _in_own_task(again)
                 if call.again:
                     return result
-                if (course := end.course) is not None:
+                if (course := outcome.course) is not None:
                     now = self._ledger.fence().incarnation
                     course = msgspec.structs.replace(course, how=RAN, incarnation=now, runs=course.runs + 1)
-                    end = msgspec.structs.replace(end, course=course)
+                    outcome = msgspec.structs.replace(outcome, course=course)
             if host.files is not None:
-                await self._put_files_back(way, end)
-            return self._outcome(way, end)
+                await self._put_files_back(state, outcome)
+            return self._outcome(state, outcome)
         except asyncio.CancelledError:
-            self._given_up(way)
+            self._given_up(state)
             raise
-        except StepUndecided as why:
-            if why.token == way.token and call.course is not None:
+        except StepUndecided as undecided:
+            if undecided.token == state.token and call.course is not None:
                 call.course.how = IN_DOUBT
             raise
         finally:
@@ -182,83 +189,98 @@ class Dispatcher:
                 self._runner.note_waiting(context, calls)
 
     def token_at(self, host: AgentHost, context: Context, position: Position, number: int) -> str:
-        """The token of a position in a turn, for a round."""
+        """Derive the token for a position in a turn and a round number."""
         kind, name, ordinal, key = position
         token = effect_token(self._cluster(), host.lineage, context.turn_id, _KINDS[kind], name, ordinal, key)
         return round_token(token, number) if number else token
 
     # --- reading ------------------------------------------------------------------------------------------------------
 
-    def _enter(self, way: _Way) -> None:
-        """Put a call at its place, of which nothing has been read yet."""
-        host, context, call = way.host, way.context, way.call
+    def _enter(self, state: _Way) -> None:
+        """Derive the call's token from its position, and reset its facts."""
+        host = state.host
+        context = state.context
+        call = state.call
         number = round_of(host.journals.get(context.turn_id, _NO_JOURNAL), call.position)
-        way.token = call.place = self.token_at(host, context, call.position, number)
-        way.calls.tokens[call.place] = None
-        way.facts, way.claimed = self._new_facts(way), None
+        state.token = call.place = self.token_at(host, context, call.position, number)
+        state.calls.tokens[call.place] = None
+        state.facts = self._new_facts(state)
+        state.claimed = None
+        # Earlier releases encoded some names, keys and arguments differently. The table also looks for those forms.
         key = without_empty_parts(call.key)
         declared = without_empty_parts(call.declared)
         if key != call.key or declared != call.declared:
-            way.facts.spelling = Spelling(call.name, key, intent_digest(declared))
+            state.facts.spelling = Spelling(call.name, key, intent_digest(declared))
         elif (printed := context.message_id.hex()) in call.name or printed.encode() in call.key + call.declared:
-            name, spelled = call.name.replace(printed, repr(bytes(context.message_id))), spelled_with_repr
-            key, declared = spelled(call.key, context.message_id), spelled(call.declared, context.message_id)
-            way.facts.spelling = Spelling(name, key, intent_digest(declared))
-        self._facts(way)
+            name = call.name.replace(printed, repr(bytes(context.message_id)))
+            spelled = spelled_with_repr
+            key = spelled(call.key, context.message_id)
+            declared = spelled(call.declared, context.message_id)
+            state.facts.spelling = Spelling(name, key, intent_digest(declared))
+        self._facts(state)
 
-    def _new_facts(self, way: _Way) -> Facts:
-        host = way.host
+    def _new_facts(self, state: _Way) -> Facts:
+        host = state.host
         return Facts(
             agent=host.id,
-            token_at=partial(self.token_at, host, way.context),
+            token_at=partial(self.token_at, host, state.context),
             beginning=host.beginning,
             unheard=[name for name in host.unheard if name not in self.gaps.closed],
             gap=self.gaps.open,
-            undone="" if way.undone is None else way.undone[0].token,
+            undone="" if state.undone is None else state.undone[0].token,
         )
 
     @staticmethod
-    def _facts(way: _Way) -> Facts | None:
-        """Bring up to date what the run knows without asking the effect ledger."""
-        facts, run, begun = way.facts, way.run, way.begun
+    def _facts(state: _Way) -> Facts | None:
+        """Refresh the facts that are available without reading the effect ledger."""
+        facts = state.facts
+        run = state.run
+        operation = state.begun
         if facts is not None:
             facts.failed_before = run.trail.failures > 0
-            facts.cancelled = run.is_unaware(begun)
-            facts.claimed = way.claimed
+            facts.cancelled = run.is_unaware(operation)
+            facts.claimed = state.claimed
             if facts.claimed is None:
-                facts.journal = way.host.journals.get(way.context.turn_id, _NO_JOURNAL)
-                facts.error, facts.shares_position = run.error_of(begun), run.looks_further(begun)
-                facts.has_ended, facts.passes_steps = run.has_ended(begun), run.passes_steps(way.call)
-                facts.renamed = run.is_renamed(begun)
+                facts.journal = state.host.journals.get(state.context.turn_id, _NO_JOURNAL)
+                facts.error = run.error_of(operation)
+                facts.shares_position = run.looks_further(operation)
+                facts.has_ended = run.has_ended(operation)
+                facts.passes_steps = run.passes_steps(state.call)
+                facts.renamed = run.is_renamed(operation)
         return facts
 
-    async def _read(self, way: _Way, facts: Facts, what: str | Source) -> None:
-        host, context, run, call = way.host, way.context, way.run, way.call
-        if isinstance(what, str):
-            facts.entries[what] = await self._entry(what)
-        elif what is Source.TOKEN:
-            way.token, facts.unclear = await self._places.token(host, context, call)
-            way.calls.come_to(call.place, way.token)
-            facts.token, facts.alike = way.token, run.keyed_otherwise(call)
-        elif what is Source.UNDONE:
-            facts.reuse = await self._reuse(way)
-            await run.keep(durable=False)  # the copied result rests on the trail, as a claim does
-        elif what is Source.LEFT_OVER:
-            await run.stall(way.begun, lambda: not run.passes_steps(call))
+    async def _read(self, state: _Way, facts: Facts, source: str | Source) -> None:
+        """Fetch the fact that the table needs: a ledger entry by its token, or one of the other sources."""
+        host = state.host
+        context = state.context
+        run = state.run
+        call = state.call
+        if isinstance(source, str):
+            facts.entries[source] = await self._entry(source)
+        elif source is Source.TOKEN:
+            state.token, facts.unclear = await self._places.token(host, context, call)
+            state.calls.come_to(call.place, state.token)
+            facts.token = state.token
+            facts.alike = run.keyed_otherwise(call)
+        elif source is Source.UNDONE:
+            facts.reuse = await self._reuse(state)
+            await run.keep(durable=False)  # the copied result depends on the replay history, like a claim
+        elif source is Source.LEFT_OVER:
+            await run.stall(state.begun, lambda: not run.passes_steps(call))
             facts.left_over = await self._left_over(host, context, call, list(run.left_over(call)))
         elif not facts.token and call.position in run.tokens:
-            # The call keeps what an earlier run has begun at its place, and takes no result of another turn.
-            await self._read(way, facts, Source.TOKEN)
+            # Prefer what an earlier run started at this position to a result from another turn.
+            await self._read(state, facts, Source.TOKEN)
         else:
-            await run.hold(way.begun)
+            await run.hold(state.begun)
             facts.entries.clear()
 
-    async def _reuse(self, way: _Way) -> Reuse:
+    async def _reuse(self, state: _Way) -> Reuse:
         from participant.runtime.execution.steps.reuse import take_undone
 
-        assert way.undone is not None, "the table asks only then"
-        assert isinstance(way.call, StepCall), "questions are asked again"
-        return await take_undone(way.context, way.call, way.token, way.undone, self._ledger, self._running)
+        assert state.undone is not None, "the table asks only then"
+        assert isinstance(state.call, StepCall), "questions are asked again"
+        return await take_undone(state.context, state.call, state.token, state.undone, self._ledger, self._running)
 
     async def _entry(self, token: str) -> Entry | None:
         entry = await self._ledger.ask(partial(self._ledger.backend.entry, token))
@@ -267,66 +289,85 @@ class Dispatcher:
         return entry
 
     async def _left_over(self, host: AgentHost, context: Context, call: Call, steps: Iterable[Made]) -> list[Entry]:
-        """The entries of those of these steps that were done, or may have been."""
-        found, run = [], run_of(context)
-        for made in steps:
+        """Return the ledger entries of those unmatched steps that ran, or may have."""
+        entries = []
+        run = run_of(context)
+        for record in steps:
             journal = host.journals.get(context.turn_id, _NO_JOURNAL)
-            number, end = round_of(journal, made.position), journal.get(made.position)
-            token = run.tokens.get(made.position) or self.token_at(host, context, made.position, number)
+            number = round_of(journal, record.position)
+            outcome = journal.get(record.position)
+            token = run.tokens.get(record.position) or self.token_at(host, context, record.position, number)
             entry = await self._entry(token)
-            if (entry is None or entry.claim_id == COPYING) and end is not None and end.state == State.DONE.value:
+            if (
+                (entry is None or entry.claim_id == COPYING)
+                and outcome is not None
+                and outcome.state == State.DONE.value
+            ):
                 # It was done at another participant. A decision about it needs an entry here.
-                fields = {name: getattr(end, name) for name in ("name", "ordinal", "key", "intent", "shown")}
-                like = self._ledger.new_entry(host.id, context, call, token)
-                traits = msgspec.msgpack.encode(made.traits)
-                entry = await self._put(msgspec.structs.replace(like, places=(), traits=traits, **fields), end.result)
+                fields = {name: getattr(outcome, name) for name in ("name", "ordinal", "key", "intent", "shown")}
+                template = self._ledger.new_entry(host.id, context, call, token)
+                traits = msgspec.msgpack.encode(record.traits)
+                entry = await self._put(
+                    msgspec.structs.replace(template, places=(), traits=traits, **fields), outcome.result
+                )
             run.cancel_if_over()
             if entry is not None and entry.state in {State.DONE, State.CLAIMED}:
                 run.calls.tokens[entry.token] = None
-                found.append(entry)
-        return found
+                entries.append(entry)
+        return entries
 
     async def check_commit(self, host: AgentHost, context: Context, left_over: list[Made]) -> None:
-        """Return if a commit may leave these steps behind.
+        """Check that a commit may skip these steps, which an earlier run executed and this run has not reached.
 
         Raises:
-            Parking: It may not.
+            Parking: An operator has to decide first.
         """
         commit = step_call(
-            host.id, TurnSteps(), lambda: None, (), {},
-            name="ctx.commit", retry=None, resolve=None, idempotent=False, intent=(), diverged="refuse",
-        )  # fmt: skip
-        if (why := before_commit(host.id, commit, await self._left_over(host, context, commit, left_over))) is not None:
-            raise why
+            host.id,
+            TurnSteps(),
+            lambda: None,
+            (),
+            {},
+            name="ctx.commit",
+            retry=None,
+            resolve=None,
+            idempotent=False,
+            intent=(),
+            diverged="refuse",
+        )
+        parking = before_commit(host.id, commit, await self._left_over(host, context, commit, left_over))
+        if parking is not None:
+            raise parking
 
     # --- acting -------------------------------------------------------------------------------------------------------
 
-    async def _act(self, way: _Way, verdict: Raised | Resolve | Park | Copy | Move | Need | Ask) -> None:
-        facts, call = way.facts, way.call
-        assert facts is not None, "a call without a past is done"
+    async def _act(self, state: _Way, verdict: Raised | Resolve | Park | Copy | Move | Need | Ask) -> None:
+        facts = state.facts
+        call = state.call
+        assert facts is not None, "a call without facts is always executed"
         match verdict:
-            case Need(what):
-                await self._read(way, facts, what)
+            case Need(source):
+                await self._read(state, facts, source)
             case Raised(error):
-                await self._put_files_back(way, None)
-                way.begun.error = error
+                await self._put_files_back(state, None)
+                state.begun.error = error
                 raise decode_error(error)
-            case Park(why):
-                self._caller.counts["steps_in_doubt" if why.cause == "in-doubt" else "steps_diverged"] += 1
-                await self._enter_for_decision(way, why.token, facts.journal.get(call.position))
-                raise why
+            case Park(parking):
+                self._caller.counts["steps_in_doubt" if parking.cause == "in-doubt" else "steps_diverged"] += 1
+                await self._enter_for_decision(state, parking.token, facts.journal.get(call.position))
+                raise parking
             case Resolve(claim):
-                # The turn has joined a step that was begun with other arguments. Its own task is going to resolve it.
-                await self._do(way, Do(claim.token))
+                # The turn joined a step that was started with other arguments. That step's task will resolve it.
+                await self._do(state, Do(claim.token))
             case Copy(token, result, notes):
-                entry = self._ledger.new_entry(way.host.id, way.context, call, token)
+                entry = self._ledger.new_entry(state.host.id, state.context, call, token)
                 entry.reason = notes
-                way.claimed = Known(await self._put(entry, result))
+                state.claimed = Known(await self._put(entry, result))
             case Move():
-                self._move(way, verdict)
-            case Ask(token, end):
-                await self._enter_for_decision(way, token, end)
-                facts.person_refused = await self._ask_about(way, token, end) != "replay"
+                self._move(state, verdict)
+            case Ask(token, outcome):
+                await self._enter_for_decision(state, token, outcome)
+                facts.person_refused = await self._ask_about(state, token, outcome) != "replay"
                 if not facts.person_refused:
                     await self._ledger.ask(
                         lambda: self._ledger.backend.accept(token, self._ledger.fence(), call.intent)
@@ -335,32 +376,36 @@ class Dispatcher:
             case _:
                 assert_never(verdict)
 
-    async def _do(self, way: _Way, do: Do) -> None:
+    async def _do(self, state: _Way, do: Do) -> None:
         """Claim a token, and ask the question or make the call. If the step runs already, wait for that."""
-        context, calls, run, call = way.context, way.calls, way.run, way.call
-        if run.has_past and self._may_be_closed(way) and run.came_to(way.begun):
-            await self._questions.resting.use(way.host.id, do.token)
+        context = state.context
+        calls = state.calls
+        run = state.run
+        call = state.call
+        if run.has_past and self._may_be_closed(state) and run.came_to(state.begun):
+            await self._questions.resting.use(state.host.id, do.token)
             run.cancel_if_over()
         if run.order.closed or run.in_ledger or (context.within and run.contexts_to_keep()):
+            # Write the replay history before the claim, whose sync makes both durable.
             await run.keep(durable=False)
-            if run.holds(way.begun):
-                way.facts = way.facts or self._new_facts(way)
+            if run.holds(state.begun):
+                state.facts = state.facts or self._new_facts(state)
                 return
         if type(call) is AskCall:
-            known = Known(await self._questions.end_of(way.host, context, calls, call, do.token))
+            known = Known(await self._questions.end_of(state.host, context, calls, call, do.token))
         else:
             assert isinstance(call, StepCall), "there are two kinds"
-            found = self._running.by_token.get(do.token)
+            existing = self._running.by_token.get(do.token)
             slot = None
-            if found is None and (self._gate.drains or call.needs_thread):
+            if existing is None and (self._gate.drains or call.needs_thread):
                 slot = await self._gate.admit(context, calls, call)
-                if do.token in self._running.by_token or (run.top.cancellation and run.holds(way.begun)):
+                if do.token in self._running.by_token or (run.top.cancellation and run.holds(state.begun)):
                     # During the wait, a call with the same key has started the step, or the turn was cancelled.
                     if slot is not None:
                         slot.release()
-                    way.facts = way.facts or self._new_facts(way)
+                    state.facts = state.facts or self._new_facts(state)
                     return
-            step, ended = self._begin_or_join(way, call, do, found, slot)
+            step, ended = self._begin_or_join(state, call, do, existing, slot)
             try:
                 await ended
             except asyncio.CancelledError:
@@ -369,216 +414,254 @@ class Dispatcher:
             finally:
                 self._running.leave(step, ended)
             if not step.task.done():
-                await asyncio.wait({step.task})  # another task factory has put code of its own around it
+                await asyncio.wait({step.task})  # another task factory has wrapped the coroutine
             if (
-                step is found
+                step is existing
                 and step.task.cancelled()
                 and (call.idempotent or step.call.has_steps)
                 and not (self._ledger.closed or context.closed)
             ):
-                return  # it was made of steps, and has ended with the run that began it
+                return  # it had nested steps, and was cancelled with the run that started it
             known = step.task.result()
-        way.claimed, way.token = known, known.entry.token
-        if way.facts is None and (known.entry.intent != call.intent or not known.entry.ended):
-            way.facts = self._new_facts(way)  # the ledger knows of a past after all
+        state.claimed = known
+        state.token = known.entry.token
+        if state.facts is None and (known.entry.intent != call.intent or not known.entry.ended):
+            state.facts = self._new_facts(state)  # the ledger has an earlier execution after all
 
     def _begin_or_join(
-        self, way: _Way, call: StepCall, do: Do, found: RunningStep | None, slot: Slot | None
+        self, state: _Way, call: StepCall, do: Do, existing: RunningStep | None, slot: Slot | None
     ) -> tuple[RunningStep, asyncio.Future[None]]:
-        running, agent = self._running, way.host.id
-        if way.host.history is not None:
-            # The agent may have come to another effect ledger, which has no claim of an earlier run.
+        running = self._running
+        agent = state.host.id
+        if state.host.history is not None:
+            # The agent may have moved to another effect ledger, which has no claim of an earlier run.
             begun = (
-                way.facts is not None and way.run.came_to(way.begun) and not round_of(way.facts.journal, call.position)
+                state.facts is not None
+                and state.run.came_to(state.begun)
+                and not round_of(state.facts.journal, call.position)
             )
-            if found is not None:
-                call.course = found.call.course
+            if existing is not None:
+                call.course = existing.call.course
             else:
                 call.course = (
-                    course_so_far(way.run, call, do.token, begun=begun) if way.facts else Course(token=do.token)
+                    course_so_far(state.run, call, do.token, begun=begun) if state.facts else Course(token=do.token)
                 )
-        if found is not None and not (found.unwanted or (found.late and call.idempotent)):
+        if existing is not None and not (existing.unwanted or (existing.late and call.idempotent)):
             # The agent may have been renamed since the step began.
-            found.agent, found.elsewhere, found.late = agent, False, False
-            return found, running.join(found, way.context, way.calls)
+            existing.agent = agent
+            existing.elsewhere = False
+            existing.late = False
+            return existing, running.join(existing, state.context, state.calls)
         step = RunningStep(agent, do.token, call, slot)
-        call.inside = do.token if way.facts is None else self._inside(way, do.token)
-        ended = running.join(step, way.context, way.calls)
-        if found is not None and found.unwanted:
-            running.stop(found)  # the handler has given it up, and tries again by itself
-        if found is None or found.unwanted:
-            running.start(step, partial(self._caller.perform, way.context, do, way.facts))
+        call.inside = do.token if state.facts is None else self._inside(state, do.token)
+        ended = running.join(step, state.context, state.calls)
+        if existing is not None and existing.unwanted:
+            running.stop(existing)  # the handler abandoned it and is retrying on its own
+        if existing is None or existing.unwanted:
+            running.start(step, partial(self._caller.perform, state.context, do, state.facts))
         else:
-            running.let_go(found)
-            running.start(step, lambda _: running.either(found, self._caller.make_again(way.context, do, step)))
+            running.let_go(existing)
+            running.start(step, lambda _: running.either(existing, self._caller.make_again(state.context, do, step)))
         return step, ended
 
-    def _inside(self, way: _Way, token: str) -> str:
-        """See `StepCall.inside`. It is the same in each round, so that a retry finds the inner steps that were done."""
-        host, context, call = way.host, way.context, way.call
+    def _inside(self, state: _Way, token: str) -> str:
+        """Return the token that scopes nested steps. It is the same in every round, so a retry finds finished ones."""
+        host = state.host
+        context = state.context
+        call = state.call
         if token == call.place and round_of(host.journals.get(context.turn_id, _NO_JOURNAL), call.position):
             return self.token_at(host, context, call.position, 0)
         return token
 
-    def _may_be_closed(self, way: _Way) -> bool:
+    def _may_be_closed(self, state: _Way) -> bool:
         """Whether the turn's entries may have been closed while it slept, or when a drain suspended it."""
-        return way.host.may_have_slept or not self._ledger.backend.shared
+        return state.host.may_have_slept or not self._ledger.backend.shared
 
-    async def _enter_for_decision(self, way: _Way, token: str, end: FinishedStep | None) -> None:
-        """A decision about a finished call needs its entry, which may have gone since the turn last ran."""
-        if end is None or not self._may_be_closed(way) or token != way.token:
+    async def _enter_for_decision(self, state: _Way, token: str, outcome: FinishedStep | None) -> None:
+        """Recreate a finished call's ledger entry if it was pruned, since an operator's decision is stored on it."""
+        if outcome is None or not self._may_be_closed(state) or token != state.token:
             return
         ledger = self._ledger
-        await self._questions.resting.use(way.host.id, token, ended_too=True)
+        await self._questions.resting.use(state.host.id, token, ended_too=True)
         self._questions.resting.decided.add(token)
-        entry = ledger.new_entry(way.host.id, way.context, way.call, token)
-        entry.intent, entry.shown, entry.claim_id, entry.result = end.intent, end.shown, COPYING, end.result
+        entry = ledger.new_entry(state.host.id, state.context, state.call, token)
+        entry.intent = outcome.intent
+        entry.shown = outcome.shown
+        entry.claim_id = COPYING
+        entry.result = outcome.result
         if isinstance(await ledger.ask(lambda: ledger.backend.claim(entry, ledger.fence())), Claimed):
-            ended = partial(ledger.backend.end, result=end.result, reason=end.reason)
-            await ledger.ask(lambda: ended(token, ledger.fence(), COPYING, State(end.state)))
+            ended = partial(ledger.backend.end, result=outcome.result, reason=outcome.reason)
+            await ledger.ask(lambda: ended(token, ledger.fence(), COPYING, State(outcome.state)))
 
     async def _put(self, entry: Entry, result: bytes) -> Entry:
-        ledger, entry = self._ledger, msgspec.structs.replace(entry, claim_id=COPYING, result=result)
-        found = await ledger.ask(lambda: ledger.backend.claim(entry, ledger.fence()))
-        if isinstance(found, Claimed):
+        """Copy a known result into the ledger without running the step."""
+        ledger = self._ledger
+        entry = msgspec.structs.replace(entry, claim_id=COPYING, result=result)
+        response = await ledger.ask(lambda: ledger.backend.claim(entry, ledger.fence()))
+        if isinstance(response, Claimed):
             end = partial(ledger.backend.end, result=result, reason=entry.reason)
-            found = await ledger.ask(lambda: end(entry.token, ledger.fence(), entry.claim_id, State.DONE))
-        return found.entry
+            response = await ledger.ask(lambda: end(entry.token, ledger.fence(), entry.claim_id, State.DONE))
+        return response.entry
 
-    def _move(self, way: _Way, to: Move) -> None:
-        call = way.call
-        way.run.cancel_if_over()
-        if to.behind is not None:
-            self._keep(way, to.behind)
-            journal = way.host.journals[way.context.turn_id]
+    def _move(self, state: _Way, move: Move) -> None:
+        call = state.call
+        state.run.cancel_if_over()
+        if move.behind is not None:
+            self._keep(state, move.behind)
+            journal = state.host.journals[state.context.turn_id]
             next_round(journal, journal[call.position])
         else:
-            way.calls.tokens.pop(way.token, None)
-            call.name, call.key = to.name, to.key
-            way.calls.asked.add(call.position)
-            way.run.moved(way.begun)
-        self._enter(way)
+            state.calls.tokens.pop(state.token, None)
+            call.name = move.name
+            call.key = move.key
+            state.calls.asked.add(call.position)
+            state.run.moved(state.begun)
+        self._enter(state)
 
-    async def _ask_about(self, way: _Way, token: str, end: FinishedStep) -> object:
-        """Ask a person about a step that has diverged. With the answer ``replay``, its recorded end is taken."""
-        context, calls, run, call = way.context, way.calls, way.run, way.call
+    async def _ask_about(self, state: _Way, token: str, outcome: FinishedStep) -> object:
+        """Ask a person about a step that has diverged. With the answer ``replay``, its recorded outcome is used."""
+        context = state.context
+        calls = state.calls
+        run = state.run
+        call = state.call
         step = name_of(call)
         question = ask_call(
             context.self_id,
             calls,
             {
-                "question": f"step {step} was done, and now wants something else; answer replay to have the recorded end taken",
+                "question": (
+                    f"step {step} was done, and now wants something else; answer replay to have the recorded end taken"
+                ),
                 "step": step,
                 "token": token,
-                "recorded": end.shown,
+                "recorded": outcome.shown,
                 "wanted": call.shown,
             },
             answer=Any,
             timeout=None,
             intent=(token, call.intent),
             diverged="replay",
-            # This question has a name, so that the agent's own questions keep their places.
+            # This question has a name, so that the agent's own questions keep their positions.
             name=in_step(f"diverged {token} {call.intent.hex()}", context.within),
         )
         run.note(question)
         run.order.insists = True  # what came after this step waits for the person, too
-        begun = Begun(question.position, question)
-        begun.released = True  # a cancellation acts on the step
+        operation = Begun(question.position, question)
+        operation.released = True  # a cancellation acts on the step
         calls.running -= 1
         try:
-            return await self.lead(context, calls, run, begun, question)
+            return await self.lead(context, calls, run, operation, question)
         finally:
             calls.running += 1
 
-    # --- the end ------------------------------------------------------------------------------------------------------
+    # --- outcomes -----------------------------------------------------------------------------------------------------
 
-    def _with_course(self, way: _Way, entry: Entry, end: FinishedStep) -> FinishedStep:
-        """An end that comes from the effect ledger, with how it came about."""
-        if way.host.history is None:
-            return end
-        seen = way.call.course
+    def _with_course(self, state: _Way, entry: Entry, outcome: FinishedStep) -> FinishedStep:
+        """Attach the attempt summary (`Course`) to an outcome from the effect ledger, if history is enabled."""
+        if state.host.history is None:
+            return outcome
+        seen = state.call.course
         if (
-            way.facts is None
+            state.facts is None
             and seen is not None
             and seen.claim == entry.claim_id
             and entry.state is State.DONE
             and not entry.settled
         ):
-            # The step has just run, and has written this very course as its last note.
-            return msgspec.structs.replace(end, reason=end.reason.rpartition("\n")[0], course=seen.final())
+            # Fast path: the step has just run, and its last note line is this same summary.
+            return msgspec.structs.replace(outcome, reason=outcome.reason.rpartition("\n")[0], course=seen.final())
         # A fork finds the original's entry, which has another token.
-        own = entry.message_id == way.context.turn_id and (seen is None or seen.token == entry.token)
-        reason = without_course(end.reason) if entry.state is State.DONE else end.reason
+        own = entry.message_id == state.context.turn_id and (seen is None or seen.token == entry.token)
+        reason = without_course(outcome.reason) if entry.state is State.DONE else outcome.reason
         course = at_end(seen, entry, self._ledger.fence().incarnation, own=own)
-        return msgspec.structs.replace(end, reason=reason, course=course)
+        return msgspec.structs.replace(outcome, reason=reason, course=course)
 
-    def _again(self, way: _Way, call: StepCall, end: FinishedStep) -> Any:  # noqa: ANN401 - a coroutine, or None
-        """What to run if the function of a step that has its end must be called again, for a new result, for its calls, or to catch up."""
-        undone = end.reason and misses_calls(way.context, end, taken_over=way.token != call.place)
-        if not (undone or way.run.is_cancelled_in(way.begun) or (call.again and end.intent != call.intent)):
+    def _again(self, state: _Way, call: StepCall, outcome: FinishedStep) -> Any:  # noqa: ANN401 - a coroutine, or None
+        """Return a coroutine if a finished step's function must run again, otherwise None.
+
+        It runs again to produce a new result, to repeat agent calls that a rollback undid, or to replay its nested
+        steps before a cancellation.
+        """
+        undone = outcome.reason and misses_calls(state.context, outcome, taken_over=state.token != call.place)
+        if not (undone or state.run.is_cancelled_in(state.begun) or (call.again and outcome.intent != call.intent)):
             return None
-        call.inside = self._inside(way, way.token)
-        return (self._caller.run_again if call.again else self._caller.call_again)(way.context, call, way.token)
+        call.inside = self._inside(state, state.token)
+        return (self._caller.run_again if call.again else self._caller.call_again)(state.context, call, state.token)
 
-    async def _put_files_back(self, way: _Way, end: FinishedStep | None) -> None:
-        files, context, call = way.host.files, way.context, way.call
+    async def _put_files_back(self, state: _Way, outcome: FinishedStep | None) -> None:
+        """Restore the files that a replayed step wrote, or rerun it if they are not available."""
+        files = state.host.files
+        context = state.context
+        call = state.call
         if (
             files
             and isinstance(call, StepCall)
-            and not await files.manager.steps.recorded(context, call, way.token, end)
+            and not await files.manager.steps.recorded(context, call, state.token, outcome)
         ):
-            call.inside = self._inside(way, way.token)
-            await _in_own_task(self._caller.run_again(context, call, way.token))
+            call.inside = self._inside(state, state.token)
+            await _in_own_task(self._caller.run_again(context, call, state.token))
 
-    def _outcome(self, way: _Way, end: FinishedStep) -> Any:  # noqa: ANN401 - the call's own type
-        host, calls, call, facts = way.host, way.calls, way.call, way.facts
+    def _outcome(self, state: _Way, outcome: FinishedStep) -> Any:  # noqa: ANN401 - the call's own type
+        host = state.host
+        calls = state.calls
+        call = state.call
+        facts = state.facts
         if not isinstance(call, StepCall):
-            host.questions.pop(way.token, None)
+            host.questions.pop(state.token, None)
         else:
-            if way.claimed is None:
+            if state.claimed is None:
                 self._caller.counts["steps_replayed"] += 1
-            calls.result_bytes += len(end.result)
+            calls.result_bytes += len(outcome.result)
             if calls.result_bytes > TURN_RESULTS_BYTES_MAX:
                 raise LimitExceeded(
                     f"agent {host.id}: with step {call.name} the results of this turn have more than "
                     f"{TURN_RESULTS_BYTES_MAX} bytes; spread the work over several turns"
                 )
-        if facts is not None and end is facts.alike and not way.context.closed:
-            host.journals[way.context.turn_id].pop(end.position, None)  # it has another position from now on
-        self._keep(way, end)
-        result = outcome_of(end, call.result, host.id)
+        if facts is not None and outcome is facts.alike and not state.context.closed:
+            host.journals[state.context.turn_id].pop(outcome.position, None)  # it has another position from now on
+        self._keep(state, outcome)
+        result = outcome_of(outcome, call.result, host.id)
         return call.codec.decode(result) if isinstance(call, StepCall) and call.codec is not None else result
 
     @staticmethod
-    def _keep(way: _Way, end: FinishedStep) -> None:
-        """Add a finished call to the journal of its turn, which cuts save."""
-        host, context, call = way.host, way.context, way.call
+    def _keep(state: _Way, outcome: FinishedStep) -> None:
+        """Add a finished call to the journal of its turn, which snapshots include."""
+        host = state.host
+        context = state.context
+        call = state.call
         if host.history is None:
-            end = msgspec.structs.replace(end, began=0, ended=0)
-        if (end.message_id, end.name, end.ordinal, end.key) != (context.turn_id, call.name, call.ordinal, call.key):
-            # Another turn has made it.
-            end = msgspec.structs.replace(
-                end, message_id=context.turn_id, name=call.name, ordinal=call.ordinal, key=call.key
+            outcome = msgspec.structs.replace(outcome, began=0, ended=0)
+        if (outcome.message_id, outcome.name, outcome.ordinal, outcome.key) != (
+            context.turn_id,
+            call.name,
+            call.ordinal,
+            call.key,
+        ):
+            # The outcome was taken over from another turn.
+            outcome = msgspec.structs.replace(
+                outcome, message_id=context.turn_id, name=call.name, ordinal=call.ordinal, key=call.key
             )
         if not context.closed and call.turn_id == context.turn_id:
-            host.journals.setdefault(context.turn_id, {})[end.position] = end
+            host.journals.setdefault(context.turn_id, {})[outcome.position] = outcome
 
-    def _given_up(self, way: _Way) -> None:
-        """The wait for a call was cancelled. After a rollback the turn comes to it again, so nothing changes then."""
-        call, top = way.call, cast("Run", top_of(way.context).run)
+    def _given_up(self, state: _Way) -> None:
+        """Handle a cancelled wait. A rollback changes nothing here, since the turn will reach the call again."""
+        call = state.call
+        top = cast("Run", top_of(state.context).run)
         cancelled = top.cancelled and not top.undone
-        step = self._running.by_token.get(way.token)
+        step = self._running.by_token.get(state.token)
         if not isinstance(call, StepCall):
             if cancelled:
-                self._questions.withdraw_wordings(way.host, way.token, way.calls.tokens)
+                self._questions.withdraw_wordings(state.host, state.token, state.calls.tokens)
         elif cancelled and step is not None and (step.call.repeatable or step.call.has_steps):
             self._running.stop(step)
         elif cancelled:
-            self._running.abandon(way.token, repeatable=call.repeatable)
-        elif step is not None and step.call.repeatable and not way.context.closed and not way.run.trail.failures:
-            # In a later attempt it is not stopped, or a handler that fails only after further steps would never get it.
+            self._running.abandon(state.token, repeatable=call.repeatable)
+        elif step is not None and step.call.repeatable and not state.context.closed and not state.run.trail.failures:
+            # Only the first attempt stops it. Otherwise a handler that fails after further steps would never get its
+            # result.
             step.unwanted = not step.waiters
-            way.run.order.when_going_on(partial(self._stop_if_unwanted, step, way.context))
+            state.run.order.when_going_on(partial(self._stop_if_unwanted, step, state.context))
 
     def _stop_if_unwanted(self, step: RunningStep, context: Context) -> None:
         if step.unwanted and not (context.closed and run_of(context).undone):

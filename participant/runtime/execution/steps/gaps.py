@@ -1,6 +1,7 @@
-"""Keeps a participant's steps in line with the gaps (`protocol.control.gaps`), and makes an alert of each.
+"""Tracks gaps in the effect ledger, and raises an alert for each.
 
-The server of a shared effect ledger is asked now and then, so that people learn of its gap before a step does.
+A gap is a period in which steps may have run that no ledger knows of, for example after a restore from a backup
+(`protocol.control.gaps`). A shared ledger's server is polled, so that operators learn of a gap before a step hits it.
 """
 
 from __future__ import annotations
@@ -29,13 +30,13 @@ LOOK_SECONDS: Final = 5.0
 
 
 class GapWatch(Part):
-    """See the module.
+    """Passes the current gaps to the step dispatcher, and reports them as alerts.
 
     Args:
         core: See `Core`.
         steps: Runs the steps.
         say_alerts: Sends a heartbeat at once.
-        looks: False: it asks no server by itself, since a simulated world must come to rest.
+        looks: Whether to poll the server. Off in simulations, which must become quiescent.
     """
 
     def __init__(self, core: Core, steps: StepRunner, say_alerts: Callable[[], None], *, looks: bool) -> None:
@@ -49,7 +50,7 @@ class GapWatch(Part):
         self._looking: asyncio.Task[None] | None = None
 
     def told(self, gaps: Gaps) -> None:
-        """The leader has said which gaps are open and closed."""
+        """Apply the leader's list of open and closed gaps."""
         if gaps != self._steps.dispatcher.gaps:
             self._steps.dispatcher.gaps = gaps
             self._steps.extras.close_gaps(gaps.closed)
@@ -77,14 +78,14 @@ class GapWatch(Part):
 
     def alerts(self) -> list[Alert]:
         gaps = self._steps.dispatcher.gaps
-        found = [] if gaps.open is None else [Alert(kind=GAP, gap=gaps.open.name, detail=gaps.open.why)]
+        alerts = [] if gaps.open is None else [Alert(kind=GAP, gap=gaps.open.name, detail=gaps.open.why)]
         lost = sorted(self._former.difference(gaps.closed))
-        found += (Alert(kind=GAP, gap=name, detail="its effect ledger was lost, or is an older copy") for name in lost)
-        return [*found, *self._at_the_server]
+        alerts += (Alert(kind=GAP, gap=name, detail="its effect ledger was lost, or is an older copy") for name in lost)
+        return [*alerts, *self._at_the_server]
 
     def _note(self, ledgers: Iterable[str]) -> None:
-        """Only this participant's own are lost. That of another host may be at hand there, so no word can close it for good."""
-        self._former.update(each for each in ledgers if each.startswith((f"{self._core.id}/", IN_DATABASE)))
+        """Record which unreachable ledgers are lost. Another host's ledger may still exist, so it is not a gap."""
+        self._former.update(name for name in ledgers if name.startswith((f"{self._core.id}/", IN_DATABASE)))
 
     def _look_now(self) -> None:
         self.halt()
@@ -94,7 +95,7 @@ class GapWatch(Part):
         losses = self._steps.extras.losses
         while True:
             if losses is not None:
-                # A server that fails is told by whoever needs it. What it has said last still stands.
+                # Server errors are reported by the steps that need the server. Keep its last response.
                 with suppress(SnapshotError):
                     self._at_the_server = await losses(self._core.machine.fence)
             if (alerts := self.alerts()) != self._said:

@@ -1,4 +1,4 @@
-"""Holds a step back before its claim: until it has a thread, and while its agent is being drained.
+"""Admission control for steps: a step waits here for a thread, and while its agent is drained for a handover.
 
 A step that waits here has left nothing in the effect ledger, so no crash or handover can put it in doubt. The wait is
 part of its turn, and ends with it. `participant.agents.steps.drain` has the rules of a drain.
@@ -41,7 +41,7 @@ class Drain:
     """One shutdown or shard handover.
 
     Args:
-        agents: The agents that are handed over; None: all.
+        agents: The agents that are handed over, or None for all.
         until: Its deadlines.
         callees: Returns the agents for whose replies an agent waits.
     """
@@ -55,7 +55,7 @@ class Drain:
         self.awaited: set[str] = set()
         """Agents that must keep working, because a step that is not resumable waits for them."""
         self.sealed = False
-        """Nobody waits for steps any longer, so none may start."""
+        """Whether the drain has stopped waiting for steps, so that none may start."""
 
     def covers(self, agent: str) -> bool:
         """Whether an agent is handed over."""
@@ -85,7 +85,7 @@ class StepGate:
                 continue
             if not call.needs_thread:
                 return None
-            # The steps around this one wait for it, so it could never start if they kept all slots.
+            # The enclosing steps wait for it, so it could never start if they kept all slots.
             slot = self.slots.request(call.name, urgent=bool(context.within))
             release_threads(context)
             if slot.granted is None:
@@ -113,9 +113,9 @@ class StepGate:
     async def _suspend(self, context: Context, calls: TurnSteps, call: StepCall) -> None:
         # The code around the step must see nothing meanwhile. Otherwise its own timeout could expire because of the
         # drain, and the next owner would replay that as a failure of the step.
-        orders = [run_of(context).order, *(run_of(inner.outer).order for inner in enclosing_steps(context))]
-        for order in orders:
-            order.suspended += 1
+        sequencers = [run_of(context).order, *(run_of(inner.outer).order for inner in enclosing_steps(context))]
+        for sequencer in sequencers:
+            sequencer.suspended += 1
         release_threads(context)
         wait = partial(self._wait_until_open, context, calls)
         try:
@@ -125,9 +125,9 @@ class StepGate:
                 await files_of(context).manager.steps.suspend(context, call, wait)
                 run_of(context).cancel_if_over()
         finally:
-            for order in orders:
-                order.suspended -= 1
-                order.wake()
+            for sequencer in sequencers:
+                sequencer.suspended -= 1
+                sequencer.wake()
 
     async def _wait_until_open(self, context: Context, calls: TurnSteps) -> None:
         # The turn or the drain may have ended while the workspaces were saved.
@@ -214,7 +214,7 @@ class StepGate:
 
 
 def _is_resumable(call: StepCall | None, context: Context | None) -> bool:
-    """Whether a running step is resumable now. `context` is any of its turn; None: no turn waits for it."""
+    """Whether a running step can be interrupted safely. `context` is None if no turn is waiting for it."""
     if call is None or call.idempotent:
         return True
     if call.with_steps is None or not call.has_steps or context is None:

@@ -1,7 +1,7 @@
-"""Begins and ends the context of a step's function. `participant.agents.steps.nested` has the rules.
+"""Manages the context in which a step's function runs nested steps. `participant.agents.steps.nested` has the rules.
 
-A rollback undoes what a called agent has done, but not the end of the step that has called it. So that end names the
-step's last call. If the turn's journal lacks this call, the function runs once more, and makes its calls again.
+A rollback undoes the work of a called agent, but not the recorded outcome of the step that called it. So that outcome
+names the step's last call. If the turn's journal lacks this call, the function runs again to repeat its calls.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ if TYPE_CHECKING:
 
 
 class InnerSteps:
-    """Goes around one call of the function of a step that may take steps.
+    """A context manager around one invocation of a step function that may run nested steps.
 
     Args:
-        outer: The context in which the step was taken.
+        outer: The context in which the step was started.
         call: The step.
-        token: The step's token.
-        running: Gets this under the token, from the function's first step, call or question until its end.
+        token: The step's id.
+        running: The registry that holds this object, from the function's first nested call until it returns.
     """
 
     __slots__ = ("_call", "_cut_off", "_running", "_task", "_token", "context", "used")
@@ -39,7 +39,8 @@ class InnerSteps:
     def __init__(self, outer: Context, call: StepCall, token: str, running: dict[str, InnerSteps]) -> None:
         self.context = InnerContext(outer, call.name, call.inside, self._begin)
         self.context.repeats = call.idempotent
-        if call.inside in (top := run_of(self.context.top)).have_run:
+        top = run_of(self.context.top)
+        if call.inside in top.have_run:
             if top.before is None or call.inside not in top.before.holds_for:
                 top.before = begun_in(
                     cast("AgentHost", outer.host).journals.get(outer.turn_id, {}).values(), top.inside
@@ -61,13 +62,14 @@ class InnerSteps:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        """What the function made of being parked or cut off does not count."""
-        context, calls = self.context, self.context.calls
+        """End the context. Parking and interruption propagate even if the function has swallowed them."""
+        context = self.context
+        calls = self.context.calls
         if calls is None and not self._cut_off:
             self._end()
             return
         if self._task is None or asyncio.current_task(self._task.get_loop()) is not self._task:
-            return  # the loop has ended, and the collector runs this
+            return  # the loop has ended, and the garbage collector runs this
         if self._cut_off and isinstance(error, Exception | None):
             raise asyncio.CancelledError
         try:
@@ -82,14 +84,14 @@ class InnerSteps:
             self._end()
 
     def notes(self, usage: dict[str, Any]) -> str:
-        """For the ``reason`` of the step's result."""
+        """Return the notes to store with the step's result: its last agent call and its model usage."""
         last = run_of(self.context).last_call if self.used else b""
         journals = cast("AgentHost", self.context.host).journals if self.used else {}
         journal = journals.get(self._call.turn_id, {}).values()
         return noted(f"{LAST_CALL}{last.hex()}" if last else "", usage, self._call.inside, journal)
 
     def cut_off(self) -> None:
-        """The turn, or the step around this one, is over."""
+        """Interrupt the function, because its turn or enclosing step has ended."""
         self._cut_off = True
         self._end()
         if self._task is not None:
@@ -97,23 +99,26 @@ class InnerSteps:
 
     def _begin(self) -> None:
         outer = self.context.outer
-        # A cancellation stops a step that has taken steps. One that has not must not begin them beside the turn's tidying.
+        # A cancellation stops steps that have nested steps. Others must not start any during the turn's cleanup.
         unwanted = outer.cancelled and not run_of(outer).waits_for(self._call)
         if outer.closed or outer.turn_id != self._call.turn_id or unwanted:
             self._cut_off = self.context.closed = True
             raise asyncio.CancelledError
         self.used = self._call.has_steps = True
         run = run_of(self.context)
-        run.handler, run.step = self._task, self._call
+        run.handler = self._task
+        run.step = self._call
         self._running[self._token] = self
         run_of(outer).inner[self.context] = self.cut_off
 
     def _end(self) -> None:
-        context, outer = self.context, self.context.outer
+        context = self.context
+        outer = self.context.outer
         context.end()
         if not self.used or context not in run_of(outer).inner:
             return
-        (top := run_of(context.top)).have_run.add(context.within)
+        top = run_of(context.top)
+        top.have_run.add(context.within)
         if top.before is not None:
             top.before.holds_for.discard(context.within)
         if self._running.get(self._token) is self:
@@ -125,7 +130,7 @@ class InnerSteps:
 
 
 def misses_calls(context: Context, finished: FinishedStep, *, taken_over: bool) -> bool:
-    """Whether a rollback has undone calls of a step that has its result. `taken_over`: an undone turn has made the step."""
+    """Whether a rollback undid a finished step's agent calls. `taken_over` means a rolled-back turn ran the step."""
     if finished.state != State.DONE or not finished.reason.startswith(LAST_CALL):
         return False
     last = run_of(context).last_call = bytes.fromhex(note_in(finished.reason, LAST_CALL))
@@ -136,8 +141,9 @@ def misses_calls(context: Context, finished: FinishedStep, *, taken_over: bool) 
 
 
 def only_waits(context: Context) -> bool:
-    """Whether a turn or a step waits for answers or for time to pass, and does nothing else, in its inner steps either."""
-    calls, run = context.calls, run_of(context)
+    """Whether a turn or step, including its nested steps, waits only for replies, answers or sleeps."""
+    calls = context.calls
+    run = run_of(context)
     if calls is None or not run.order.calls or is_busy(context):
         return False
     return all(map(only_waits, run.inner)) and calls.running <= calls.waiting + len(run.inner)

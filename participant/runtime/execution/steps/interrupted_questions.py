@@ -22,7 +22,7 @@ _REPLAY_SECONDS: Final = 2.0
 
 
 def pending_inputs(hosts: Iterable[AgentHost], questions: Collection[Entry]) -> dict[str, str]:
-    """Question token -> input token, for the open questions whose messages these agents have still to handle."""
+    """Map question id to the input's idempotency key, for open questions whose messages are still unhandled."""
     places = {entry.token: entry.had_by[-1] for entry in questions if entry.state is State.CLAIMED}
     if not places:
         return {}
@@ -34,7 +34,7 @@ def pending_inputs(hosts: Iterable[AgentHost], questions: Collection[Entry]) -> 
 
 
 class InterruptedQuestions:
-    """Keeps them in memory for `Participant.questions`, which cannot wait for the effect ledger."""
+    """Caches interrupted questions for `Participant.questions`, which cannot wait for the effect ledger."""
 
     def __init__(self, hosts: Iterable[AgentHost]) -> None:
         self._hosts = hosts
@@ -55,17 +55,20 @@ class InterruptedQuestions:
         return {token: entry.had_by[-1].agent for token, entry in self._entries.items()}
 
     def discard(self, token: str) -> None:
-        """The question was asked again, answered or withdrawn."""
+        """Drop a question that was asked again, answered or withdrawn."""
         if self._entries.pop(token, None) is not None:
             self._changed.set()
 
     def pending(self) -> list[tuple[Entry, str]]:
-        """The questions whose turns will run here, each with its input token."""
+        """The questions whose turns will run here, each with its input's idempotency key."""
         entries = dict(self._entries)
         return [(entries[token], origin) for token, origin in pending_inputs(self._hosts, entries.values()).items()]
 
     async def wait_asked(self, tokens: set[str]) -> None:
-        """Give the turns a moment to ask again. Only they know a question's answer type, deadline and present text."""
+        """Wait briefly for the turns to ask again.
+
+        Only they know a question's answer type, deadline and current text.
+        """
         if self._entries.keys().isdisjoint(tokens):
             return
         with suppress(TimeoutError):

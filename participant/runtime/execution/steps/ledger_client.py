@@ -1,4 +1,4 @@
-"""A participant's access to its effect ledger: with the current fencing token, and again until the ledger answers."""
+"""The client for the effect ledger, the durable record of steps. Adds the fencing token, and retries outages."""
 
 from __future__ import annotations
 
@@ -34,10 +34,10 @@ _CLAIM_ID_BYTES: Final = 8
 
 
 class LedgerListener(Protocol):
-    """Learns when the ledger fails for good. Called on the event loop; must not block."""
+    """Notified of permanent ledger failures. Called on the event loop; must not block."""
 
     def effects_failed(self, error: SnapshotError) -> None:
-        """The participant must end: the effect ledger is broken for good, has wrong settings, or refuses this process."""
+        """The participant must stop: the ledger is broken or misconfigured, or has fenced this process."""
         ...
 
 
@@ -47,9 +47,9 @@ class LedgerClient:
     Args:
         backend: The effect ledger.
         fence: Returns the participant's current fencing token.
-        epoch: See `StepRunner`.
+        epoch: Returns the newest epoch known to have started.
         clock: The participant's clock.
-        listener: Learns when the ledger fails for good.
+        listener: Notified of permanent failures.
     """
 
     def __init__(
@@ -67,9 +67,9 @@ class LedgerClient:
         self._epoch = epoch
         self.retries = 0
         self.closed = False
-        """The participant ends, so failures are not reported any more."""
+        """Set during shutdown, when failures are no longer reported."""
         self.input_durable: Callable[[], Awaitable[None]] | None = None
-        """Set if turns run on input that is not durable yet, and the ledger is not in the same log."""
+        """Waits until input is durable. Set if turns run ahead of the input log, and the ledger is stored elsewhere."""
         self.before_open: Callable[[], Awaitable[None]] | None = None
         """Awaited first, because opening the ledger takes the participant's folder over."""
         self._clock = clock
@@ -78,10 +78,13 @@ class LedgerClient:
         self._opening = asyncio.Lock()
 
     async def ask(self, operation: Callable[[], Coroutine[Any, Any, T]], *, at_once: bool = False) -> T:
-        """Call the ledger, again until it answers. With `at_once`, what it is told holds whatever becomes of newer input.
+        """Run a ledger operation, retrying while the ledger is unreachable.
+
+        It first waits for pending input to become durable, so that no entry refers to input that a crash could lose.
+        `at_once` skips that wait, for writes that do not depend on newer input.
 
         Raises:
-            StoreError: The ledger is broken for good, and the participant ends.
+            StoreError: The ledger is permanently broken, and the participant ends.
             ConfigError: The ledger has wrong settings, and the participant ends.
             FencedError: This process is a zombie, and ends.
             Refused: The participant is not a member of the cluster yet.
@@ -105,16 +108,16 @@ class LedgerClient:
                     self._listener.effects_failed(error)
                 raise
 
-    async def search(self, question: Callable[[LedgerView], T]) -> T:
-        """Ask something about all entries. Raises as `ask`."""
+    async def search(self, query: Callable[[LedgerView], T]) -> T:
+        """Run a query over all entries. Raises the same errors as `ask`."""
 
         async def answer() -> T:
             view = self.extras.archived_view()
             if view is None:
-                return question(LedgerView({entry.token: entry for entry in await self.backend.entries(tuple(State))}))
+                return query(LedgerView({entry.token: entry for entry in await self.backend.entries(tuple(State))}))
             view = view._replace(recent=dict(view.recent))
-            await self.backend.entry("")  # what the view holds is durable after any answer
-            return await asyncio.to_thread(question, view)
+            await self.backend.entry("")  # a barrier: any response implies that earlier writes are durable
+            return await asyncio.to_thread(query, view)
 
         return await self.ask(answer)
 
@@ -129,7 +132,7 @@ class LedgerClient:
             return
         if not fence.session:
             raise Refused(
-                "no-member", f"{fence.participant} is no member of the cluster yet: wait_member() comes first"
+                "no-member", f"{fence.participant} is not a member of the cluster yet; await wait_member() first"
             )
         if self.before_open is not None:
             await self.before_open()
@@ -156,7 +159,7 @@ class LedgerClient:
             timer.cancel()
 
     def place(self, agent: str, context: Context, call: Call) -> Place:
-        """The place of a call in its turn."""
+        """Describe which turn, incarnation and session a call belongs to."""
         fence = call.begun_by or self.fence()
         return Place(
             call.place,
@@ -171,7 +174,7 @@ class LedgerClient:
     def new_entry(self, agent: str, context: Context, call: Call, token: str) -> Entry:
         """A new entry that claims a step or question now.
 
-        It names the incarnation of the call's turn. With a later one, a step of an undone turn would not count as undone.
+        It carries the incarnation in which the call started. A later one would hide that its turn was rolled back.
         """
         fence = call.begun_by or self.fence()
         return Entry(
@@ -197,15 +200,16 @@ class LedgerClient:
             origin=context.origin,
         )
 
-    def new_page(self, context: Context, trail: Trail, token: str, number: int, page: bytes) -> Entry:
-        """The entry of a page of a turn's trail."""
-        fence, now = self.fence(), time_ns()
+    def new_page(self, context: Context, history: Trail, token: str, number: int, page: bytes) -> Entry:
+        """Create the entry for one page of a turn's replay history."""
+        fence = self.fence()
+        now = time_ns()
         return Entry(
             token=token,
             kind=Kind.TRAIL,
             agent=context.self_id,
-            message_id=trail.turn_id,
-            name=trail.name,
+            message_id=history.turn_id,
+            name=history.name,
             ordinal=number,
             intent=b"",
             shown="",

@@ -1,6 +1,11 @@
-"""Finds the token for a step or question: that of its place, or after a rollback that of the same step at another place.
+"""Finds the token (ledger id) of a step or question, so that a rollback does not repeat it.
 
-`UndoneReader` reads undone steps from the archive when a turn needs them. The restore of an old epoch may undo more than memory holds.
+A token normally derives from the step's position: its message, name and ordinal. A rollback undoes turns, but their
+steps stay in the effect ledger as *undone* steps. If the same step then appears at another position, it takes over the
+undone step's token, and the ledger records the new position (a `Place`).
+
+Restoring an old epoch can undo more steps than fit in memory. `UndoneReader` then reads them from the ledger's archive
+on demand.
 """
 
 from __future__ import annotations
@@ -39,7 +44,7 @@ class Expected:
 
     hosts: dict[AgentHost, UndoneEffects]
     shards: Shards
-    """Agents of these shards may begin again at any time."""
+    """Shards whose on-demand agents may be created or woken while the read is in progress."""
 
 
 class Places:
@@ -47,7 +52,7 @@ class Places:
 
     Args:
         ledger: The effect ledger.
-        hosts: Hosts of the agents that are here. The list changes with them.
+        hosts: A live view of the resident agents.
     """
 
     def __init__(self, ledger: LedgerClient, hosts: Iterable[AgentHost]) -> None:
@@ -55,44 +60,44 @@ class Places:
         self._hosts = hosts
         self._expected: list[Expected] = []
         self._absent: dict[str, UndoneEffects] = {}
-        """Undone steps of agents on demand that have no host now."""
+        """Undone steps of on-demand agents that are not in memory."""
         self._partial: Descent | None = None
         """Set if the archive has more undone steps than were read."""
         self.learning: asyncio.Task[None] | None = None
         """The task that reads which steps the last rollback has undone."""
         self._unsaid: dict[str, tuple[Place, ...]] = {}
-        """By token: new places of steps that were undone and are in use again. The ledger does not have these places
-        yet."""
+        """Token -> new positions of a reused step, until the ledger has recorded them."""
         self.released: set[tuple[bytes, str]] = set()
-        """Message and token of the steps that had not happened when their turns were undone. Such a step gives the next
-        run no past."""
+        """Message id and token of undone steps that never took effect. They do not count as records for replay."""
 
     def rolled_back(self, shards: Shards) -> Expected:
-        """Prepare for turns that run again and may come to new places. Run `learn` next, in the task `learning`."""
+        """Reset after a rollback. Run `learn` next, in the task `learning`."""
         self._unsaid.clear()
         self.released.clear()
-        self._absent, self._expected, self._partial = {}, [], None
+        self._absent = {}
+        self._expected = []
+        self._partial = None
         return self.expect(self._hosts, shards)
 
     def expect(self, hosts: Iterable[AgentHost], shards: Shards) -> Expected:
-        """As `rolled_back`, for these agents alone."""
+        """Like `rolled_back`, but only for these agents."""
         undone = {host: UndoneEffects() for host in hosts}
-        for host, each in undone.items():
-            host.undone = each
-        self._absent = {agent: each for agent, each in self._absent.items() if agent not in shards}
+        for host, effects in undone.items():
+            host.undone = effects
+        self._absent = {agent: absent for agent, absent in self._absent.items() if agent not in shards}
         self._expected.append(Expected(undone, shards))
         return self._expected[-1]
 
     async def agents_with_undone(self) -> set[str]:
-        """Agents that may come to steps of undone turns again. Waits until the ledger knows which turns those are."""
+        """Return the agents that may reach undone steps again. Waits until these steps are loaded."""
         if self.learning is not None:
             await asyncio.shield(self.learning)
         hosts = (host.id for host in self._hosts if host.undone is not None and not host.undone.empty)
-        return {*hosts, *(agent for agent, each in self._absent.items() if not each.empty)}
+        return {*hosts, *(agent for agent, effects in self._absent.items() if not effects.empty)}
 
     def add_host(self, host: AgentHost) -> None:
-        """Give an agent on demand what its undone turns did."""
-        expected = next((each for each in reversed(self._expected) if host.id in each.shards), None)
+        """Attach an on-demand agent's undone steps to its new host."""
+        expected = next((pending for pending in reversed(self._expected) if host.id in pending.shards), None)
         if expected is None:
             host.undone = self._absent.pop(host.id, None)
             if host.undone is None and self._partial is not None:
@@ -102,7 +107,7 @@ class Places:
             host.undone = expected.hosts[host] = UndoneEffects()
 
     def remove_host(self, host: AgentHost) -> None:
-        """Keep that for the agent's next host."""
+        """Retain an agent's undone steps until it is in memory again."""
         for expected in self._expected:
             if expected.hosts.pop(host, None) is not None:
                 return
@@ -110,48 +115,50 @@ class Places:
             self._absent[host.id] = host.undone
 
     async def learn(self, history: Descent, undone: Expected) -> list[Entry]:
-        """Read which steps were undone, and return all that was read. The ledger must know of the rollback before.
+        """Load the undone steps and return all entries read. The ledger must already know of the rollback.
 
         Args:
             history: History of the current incarnation.
             undone: The result of `rolled_back`.
         """
-        found: dict[str, list[Entry]] = {}
+        by_agent: dict[str, list[Entry]] = {}
         entries, partial = await self._ledger.ask(lambda: self._perhaps_undone(history, undone))
         lost = [(entry.token, places) for entry in entries if (places := history.lost(entry))]
-        while len(lost) > _SAID_AT_ONCE:  # they share a sync, since all turns wait for this
+        while len(lost) > _SAID_AT_ONCE:  # concurrent writes share a sync, since all turns wait for this
             await asyncio.gather(*(self._say(*lost.pop()) for _ in range(_SAID_AT_ONCE)))
         for token, places in lost:
             await self._say(token, places)
         for entry in entries:
-            found.setdefault(history.agent_of(entry), []).append(entry)
+            by_agent.setdefault(history.agent_of(entry), []).append(entry)
             if entry.state is State.RELEASED:
                 self.released.add((entry.message_id, entry.token))
         if partial and undone in self._expected:
             self._partial = history
-        for host, each in undone.hosts.items():
-            each.learn(found.pop(host.id, ()), history, partial=partial, running=host.journals)
-            if each.over and host.undone is each:
+        for host, effects in undone.hosts.items():
+            effects.learn(by_agent.pop(host.id, ()), history, partial=partial, running=host.journals)
+            if effects.over and host.undone is effects:
                 host.undone = None
         if undone in self._expected:
             self._expected.remove(undone)
-            for agent in filter(undone.shards.__contains__, found):
-                each = UndoneEffects()
-                each.learn(found[agent], history, partial=partial)
-                if not each.empty:
-                    self._absent[agent] = each
+            for agent in filter(undone.shards.__contains__, by_agent):
+                effects = UndoneEffects()
+                effects.learn(by_agent[agent], history, partial=partial)
+                if not effects.empty:
+                    self._absent[agent] = effects
         return entries
 
     async def _perhaps_undone(self, history: Descent, undone: Expected) -> tuple[list[Entry], bool]:
         # The ledger may know that a turn has ended although the log does not have that turn.
-        logged, backend = bool(history.participant), self._ledger.backend
+        logged = bool(history.participant)
+        backend = self._ledger.backend
         closed_from = history.base if history.session else None
         if (read := self._ledger.extras.perhaps_undone) is not None:
-            here = {host.id for host in undone.hosts}
-            # Turns that the log has lost may be of agents that have gone since, and a renamed agent's steps have its old name.
-            everybody = history.session or history.ancestry.named
-            of = None if everybody else lambda agent: agent in here or agent in undone.shards
-            return await read(self._ledger.fence(), of=of, closed_from=closed_from), False
+            resident = {host.id for host in undone.hosts}
+            # Turns lost from the log may belong to agents that have left, and a renamed agent's steps have its old
+            # name.
+            all_agents = history.session or history.ancestry.named
+            agent_filter = None if all_agents else lambda agent: agent in resident or agent in undone.shards
+            return await read(self._ledger.fence(), of=agent_filter, closed_from=closed_from), False
         if self._ledger.extras.archived_view() is None:
             return await (backend.entries(tuple(State)) if logged else backend.loose()), False
         entries, partial = await self._ledger.search(lambda view: view.perhaps_undone(closed_from))
@@ -159,16 +166,18 @@ class Places:
 
     @property
     def partial(self) -> bool:
-        """Whether `read_ended` is to be called now and then."""
+        """Whether some undone steps are only in the archive, so that `read_ended` must be called periodically."""
         return self._partial is not None
 
     async def read_ended(self) -> None:
-        """Read what ended turns have left in the archive, so that their messages need not be remembered."""
+        """Load the archived steps of finished turns, so that their message ids need not be retained."""
         for agent, undone in [*((host.id, host.undone) for host in self._hosts), *self._absent.items()]:
             if undone is not None and undone.unread:
                 await self._read(agent, undone, None)
                 await asyncio.sleep(0)
-        self._absent = {agent: each for agent, each in self._absent.items() if each.unread or not each.empty}
+        self._absent = {
+            agent: effects for agent, effects in self._absent.items() if effects.unread or not effects.empty
+        }
 
     async def _read(self, agent: str, undone: UndoneEffects, wanted: Wanted | None) -> None:
         async def read() -> None:
@@ -182,6 +191,7 @@ class Places:
         await self._ledger.ask(read)
 
     def earlier(self, host: AgentHost, message: bytes) -> list[Entry] | None:
+        """Return the entries of a turn's earlier runs, or None if they are not loaded yet."""
         if host.undone is None:
             return []
         if self.learning is not None and not self.learning.done():
@@ -193,7 +203,7 @@ class Places:
         return host.undone.of_turn(message)
 
     async def wait_earlier(self, host: AgentHost, message: bytes) -> None:
-        """Wait until `earlier` can tell."""
+        """Wait until `earlier` has a result."""
 
         async def read() -> None:
             self._read_turn(host, message)
@@ -207,7 +217,7 @@ class Places:
             UndoneReader(view, self._partial, host.id, self._unsaid).read_turn(host.undone, message)
 
     async def token(self, host: AgentHost, context: Context, call: Call) -> tuple[str, str]:
-        """The token of a call, and why it is unclear whether the call was made before; "": it is clear."""
+        """Return a call's token, and the reason if it is unclear whether the call was made before (otherwise "")."""
         undone = None if host.undone is None else await self._learned(host)
         # What `on_restored` does, a login for instance, is new work after each restore. Only a key makes it the same.
         if undone is None or (host.restoring and not call.key):
@@ -235,21 +245,21 @@ class Places:
         matches = undone.matches(wanted)
         known = matches and await self._is_known(call.place)
         if undone.partial and matches:
-            await self._read(host.id, undone, wanted)  # an equal step beside this one may have taken what was read
-        found = undone.find(wanted, known=known)
-        if found.entry is not None:
-            self._unsaid[found.token] = found.entry.placed(self._ledger.place(host.id, context, call))
-        if found.token in self._unsaid:
-            # The ledger must know the new place before anything else is done.
-            await self._say(found.token, self._unsaid[found.token])
-            self._unsaid.pop(found.token, None)
+            await self._read(host.id, undone, wanted)  # an identical concurrent step may have taken what was read
+        match = undone.find(wanted, known=known)
+        if match.entry is not None:
+            self._unsaid[match.token] = match.entry.placed(self._ledger.place(host.id, context, call))
+        if match.token in self._unsaid:
+            # Record the new position before using the step, so that another crash finds the same match.
+            await self._say(match.token, self._unsaid[match.token])
+            self._unsaid.pop(match.token, None)
         if undone.asks(call.place):
-            await self._look_what_was_decided(undone, found.token, self._ledger.place(host.id, context, call))
-        return found.token, found.unclear
+            await self._look_what_was_decided(undone, match.token, self._ledger.place(host.id, context, call))
+        return match.token, match.unclear
 
     async def _learned(self, host: AgentHost) -> UndoneEffects | None:
         if self.learning is not None:
-            # The caller may be cancelled, but the reading must go on.
+            # The caller may be cancelled, but the load must continue.
             await asyncio.shield(self.learning)
         return host.undone
 
@@ -268,13 +278,13 @@ class Places:
 
 
 class UndoneReader:
-    """Serves one agent, within one turn of the event loop.
+    """Reads one agent's undone steps from the archive. Valid only until the next ``await``.
 
     Args:
         view: The ledger as it is now.
-        history: Of this incarnation.
-        agent: Its id.
-        given: Tokens that have a new place, of which the ledger does not know yet.
+        history: The rollback history of this incarnation.
+        agent: The agent's id.
+        given: Tokens that were reassigned to a position that the ledger has not recorded yet.
     """
 
     def __init__(self, view: LedgerView, history: Descent, agent: str, given: Container[str]) -> None:
@@ -286,17 +296,17 @@ class UndoneReader:
         self._given = given
 
     def read_ended(self, undone: UndoneEffects) -> None:
-        """Add what turns have left that are over by now."""
+        """Load the unused steps of turns that have finished."""
         for message in list(undone.unread):
             undone.add_left_by(message, list(self._ours(self._archive.loose_at(message))))
 
     def read_turn(self, undone: UndoneEffects, message: bytes) -> None:
-        """Add what earlier runs of a turn have left."""
+        """Load the steps of a turn's earlier runs."""
         if not undone.has_turn(message):
             undone.add_turn(message, list(self._ours(self._archive.loose_at(message))))
 
     def read_for(self, undone: UndoneEffects, wanted: Wanted) -> None:
-        """Add all that `UndoneEffects.find` may choose for this call."""
+        """Load every candidate that `UndoneEffects.find` may choose for this call."""
         self.read_turn(undone, wanted.message_id)
         undone.add(self._ours(self._archive.loose_at(wanted.place)))
         token = wanted.place
@@ -305,10 +315,12 @@ class UndoneReader:
             token = next_token(token)
         if not undone.may_match(wanted):
             return
-        renames = (name for each in self._history.ancestry.named for pair in each.renames for name in pair)
+        renames = (name for rollback in self._history.ancestry.named for pair in rollback.renames for name in pair)
         for name in dict.fromkeys((self._agent, *renames)):
             with closing(self._archive.open_like(name, wanted)) as alike:
-                undone.add(islice((each for each in self._ours(alike) if undone.may_give(each, wanted)), 1))
+                undone.add(
+                    islice((candidate for candidate in self._ours(alike) if undone.may_give(candidate, wanted)), 1)
+                )
 
     def _ours(self, archived: Iterable[Entry]) -> Iterator[Entry]:
         for row in archived:

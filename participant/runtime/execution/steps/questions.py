@@ -1,6 +1,7 @@
-"""The open questions of a participant's turns: asks them, takes their answers, and lets them expire.
+"""Manages questions to people (``ctx.ask``): records them in the effect ledger, accepts answers, and expires them.
 
-A question keeps its text. If its turn asks another one in its place, it is withdrawn, and the new one has a new token.
+A question's id is its *token*, and its text never changes. If a rerun asks a different question at the same position,
+the old one is withdrawn, and the new wording gets a new token.
 """
 
 from __future__ import annotations
@@ -41,15 +42,15 @@ _REWORDED_MAX: Final = 16
 
 
 class Sleeping:
-    """What questions need of the turns that were put away. This one has none."""
+    """Access to suspended turns, which were dropped from memory while they wait. This default has none."""
 
     def of(self, agent: str) -> SleepingTurn | None:
-        """An agent's."""
+        """Return an agent's suspended turn, if any."""
         del agent
         return None
 
     def count_all(self) -> int:
-        """The number of their questions."""
+        """Count the open questions of suspended turns."""
         return 0
 
     def is_here(self, agent: str) -> bool:
@@ -58,10 +59,10 @@ class Sleeping:
         return True
 
     async def ask_again(self, token: str) -> None:
-        """Run the turn with this question until it has said which type it wants. Raises `Refused` if it cannot wake."""
+        """Replay a question's turn to learn the expected answer type. Raises `Refused` if its agent cannot wake."""
 
     def answered(self, agent: str, token: str) -> None:
-        """A question has its end. If its turn is put away, it runs again."""
+        """Resume the turn of a question that has ended, if the turn is suspended."""
 
 
 class Questions:
@@ -69,10 +70,10 @@ class Questions:
 
     Args:
         ledger: The effect ledger.
-        hosts: Hosts of the agents that are here. The list changes with them.
+        hosts: A live view of the resident agents.
         clock: The participant's clock.
         runner: Runs the turns' steps.
-        tell: Learns of each new question: agent, token, question, and seconds until it expires.
+        tell: Called for each new question: agent, token, question, and seconds until it expires.
     """
 
     def __init__(
@@ -98,19 +99,19 @@ class Questions:
         """The driver sets it."""
 
     def check(self, hosts: Iterable[AgentHost]) -> None:
-        """Questions of a cut may have been answered since. They are not listed until the ledger has told."""
+        """Hide restored questions until the ledger confirms that they were not answered after the snapshot."""
         asked = [(host, question) for host in hosts for question in host.questions.values()]
 
         async def check(host: AgentHost, question: WaitingQuestion) -> None:
             entry = await self._ledger.ask(partial(self._ledger.backend.entry, question.token))
             if entry is not None and entry.ended:
                 _unlist(host, question.token)
-            # One that this ledger does not know, as in a fork, takes no answer until its turn has asked it again.
+            # A question unknown to this ledger, as in a fork, accepts no answer until its turn asks it again.
             question.unsure &= entry is None
 
         async def check_all() -> None:
             for first in range(0, len(asked), _CHECKED_AT_ONCE):
-                await asyncio.gather(*(check(*each) for each in asked[first : first + _CHECKED_AT_ONCE]))
+                await asyncio.gather(*(check(*pair) for pair in asked[first : first + _CHECKED_AT_ONCE]))
 
         for _, question in asked:
             question.unsure = True
@@ -118,23 +119,24 @@ class Questions:
             self.checks(self._runner.spawn(check_all()))
 
     def checks(self, task: asyncio.Task[None] | None) -> None:
-        """Have `wait_checked` wait for this."""
+        """Make `wait_checked` wait for this task too."""
         if task is not None:
             self._checking.add(task)
             task.add_done_callback(self._checking.discard)
 
     async def wake_answered(self, closed_from: int | None) -> None:
-        """Let the turns go on that are put away although their questions have ended. See `RestingEntries.ended_questions`."""
+        """Resume suspended turns whose questions have ended. See `RestingEntries.ended_questions`."""
         for entry in await self.resting.ended_questions(closed_from):
             agent = entry.had_by[-1].agent
-            if (turn := self.sleeping.of(agent)) is not None and turn.question(entry.token) is not None:
+            turn = self.sleeping.of(agent)
+            if turn is not None and turn.question(entry.token) is not None:
                 await self.resting.reopen(entry)  # a cut may still have the turn asleep
                 self.sleeping.answered(agent, entry.token)
 
     def has_news(self, host: AgentHost, tokens: Iterable[str]) -> bool:
-        """Whether a turn with these tokens has a question whose end it has not seen, or one that it has not asked again."""
+        """Whether a turn has an undelivered answer, or a restored question that it has not asked again."""
         ended = any(future.done() for token in tokens for future in self.awaited.get(token, ()))
-        return ended or any(each.answer is None for each in host.questions.values())
+        return ended or any(question.answer is None for question in host.questions.values())
 
     async def wait_checked(self) -> None:
         """Wait a while until it is known which of the restored questions are still open."""
@@ -145,10 +147,10 @@ class Questions:
         await self.interrupted.wait_asked(awake)
 
     async def answer(self, token: str, value: object, by: str = "") -> Entry | None:
-        """Answer a question. `by` says who does, for the history.
+        """Answer a question. `by` identifies the answerer in the history.
 
         Returns:
-            None if the answer was taken. If the question had an end before, its entry.
+            None if the answer was accepted, or the existing entry if the question had already ended.
 
         Raises:
             Refused: There is no such question.
@@ -160,8 +162,8 @@ class Questions:
         data = encode_given(None if question is None else question.answer, value, "answer")
         known = await self._ledger.ask(lambda: self._ledger.backend.entry(token))
         if known is None and question is not None and question.asked_at:
-            why = "its turn has woken, and waits for a decision or another attempt before it asks again"
-            raise Refused("not-running", f"question {token} cannot be answered yet: {why}. See `cleancut status`")
+            reason = "its turn has woken, and waits for a decision or another attempt before it asks again"
+            raise Refused("not-running", f"question {token} cannot be answered yet: {reason}. See `cleancut status`")
         if known is None or known.kind is not Kind.QUESTION:
             raise Refused("no-question", f"there is no question {token[:64]!a}")
         agent = known.had_by[-1].agent
@@ -172,24 +174,25 @@ class Questions:
             if elsewhere or question is not None:
                 await self.resting.reopen(known)
         note = Course(ANSWERED, self._ledger.fence().incarnation).after(by and ANSWERED_BY + by)
-        found = await self._ledger.ask(
+        response = await self._ledger.ask(
             lambda: self._ledger.backend.end(token, self._ledger.fence(), b"", State.DONE, result=data, reason=note)
         )
-        if found.entry.reason == WITHDRAWN:
-            why = "its turn was cancelled, or asks another one, with another token"
-            raise Refused("no-question", f"question {token} was withdrawn: {why}")
-        self.ended(found.entry)
+        if response.entry.reason == WITHDRAWN:
+            reason = "its turn was cancelled, or now asks a different question, which has a new token"
+            raise Refused("no-question", f"question {token} was withdrawn: {reason}")
+        self.ended(response.entry)
         # Its agent may have fallen asleep just now.
-        turn, unseen = self.sleeping.of(agent), elsewhere and self._ledger.backend.shared and not known.ended
+        turn = self.sleeping.of(agent)
+        unseen = elsewhere and self._ledger.backend.shared and not known.ended
         if unseen or (turn is not None and turn.question(token) is not None):
             await self.resting.use(agent, token, ended_too=True)
         self.sleeping.answered(agent, token)
         for host in self._hosts:
             _unlist(host, token)
-        return None if isinstance(found, Claimed) else found.entry
+        return None if isinstance(response, Claimed) else response.entry
 
     async def end_of(self, host: AgentHost, context: Context, calls: TurnSteps, call: AskCall, token: str) -> Entry:
-        """Ask a question, or find its recorded end. Returns the entry of its present wording."""
+        """Ask a question, or find its recorded outcome. Return the entry of its current wording."""
         token = _last_wording(host, token)
         while True:
             calls.tokens[token] = None
@@ -206,19 +209,23 @@ class Questions:
         if host.questions and (original := getattr(self._ledger.backend, "original_token", None)):
             _inherit(host, _last_wording(host, original(entry)), token)
         elif host.may_have_slept and token not in host.questions:
-            # A live fork does not know the original's tokens, and a question that stayed behind would keep the turn awake.
+            # A live fork does not know the original's tokens, and a stale question would keep the turn awake.
             old = {
-                (each.message_id, each.ordinal, each.question): each for each in host.questions.values() if each.unsure
+                (restored.message_id, restored.ordinal, restored.question): restored
+                for restored in host.questions.values()
+                if restored.unsure
             }
             if same := old.get((context.turn_id, call.ordinal, call.question)):
                 _inherit(host, same.token, token)
-        if (shown := host.questions.get(token)) is not None and shown.question != call.question:
-            # People have seen this token with another text, perhaps at a participant with another ledger.
-            entry.payload, entry.intent = shown.question, intent_digest(shown.question)
+        shown = host.questions.get(token)
+        if shown is not None and shown.question != call.question:
+            # Users have seen this token with different text, perhaps at a participant with another ledger.
+            entry.payload = shown.question
+            entry.intent = intent_digest(shown.question)
         if shown is not None and shown.asked_at:
-            entry.claimed_at = shown.asked_at  # its first entry may have gone while the turn slept
+            entry.claimed_at = shown.asked_at  # its first entry may have been pruned while the turn slept
         future: asyncio.Future[Entry] = asyncio.get_running_loop().create_future()
-        # Do this before the claim, since the answer may come as soon as people can see the question.
+        # Register before the claim, since an answer can arrive as soon as the question is visible.
         self.awaited.setdefault(token, []).append(future)
         calls.futures.append(future)
         timer = None
@@ -227,7 +234,7 @@ class Questions:
             known = answer.entry
             if shown is not None and not known.ended:
                 await self.resting.reopen(known)
-            alone = all(each is future or each.done() for each in self.awaited[token])
+            alone = all(waiter is future or waiter.done() for waiter in self.awaited[token])
             if not known.ended and known.payload != call.question and alone:
                 # With another text it is another question. An answer counts only for what the person saw.
                 ended = await self._ledger.ask(
@@ -265,8 +272,10 @@ class Questions:
         now = self._clock.now()
         known = host.questions.get(token)
         if known is not None:
-            known.answer, known.unsure = call.result, False
-            known.message_id, known.ordinal = context.turn_id, call.ordinal
+            known.answer = call.result
+            known.unsure = False
+            known.message_id = context.turn_id
+            known.ordinal = call.ordinal
             return known
         question = host.questions[token] = WaitingQuestion(
             token=token,
@@ -278,8 +287,8 @@ class Questions:
             at=now,
         )
         self.asked += 1
-        left = None if question.deadline is None else (question.deadline - now) / 1e9
-        self._tell(host.id, token, PLAIN.decode(call.question), left)
+        expires_in = None if question.deadline is None else (question.deadline - now) / 1e9
+        self._tell(host.id, token, PLAIN.decode(call.question), expires_in)
         return question
 
     def _time_is_up(self, token: str) -> None:
@@ -292,7 +301,7 @@ class Questions:
         self.ended(found.entry)
 
     def ended(self, entry: Entry) -> None:
-        """Wake the turns that wait for a question, if its entry has an end."""
+        """Wake the turns that wait for a question, if its entry has an outcome."""
         if not entry.ended:
             return
         self.interrupted.discard(entry.token)
@@ -301,9 +310,9 @@ class Questions:
                 future.set_result(entry)
 
     def withdraw_all(self, host: AgentHost, turn: bytes, earlier: Iterable[Entry]) -> None:
-        """Withdraw the open questions of a turn. `earlier`: entries of its earlier runs, to which this one has not come."""
+        """Withdraw a turn's open questions, including those in `earlier`, the entries of its earlier runs."""
         tokens = [token for token, question in host.questions.items() if question.message_id == turn]
-        for token in (*tokens, *(each.token for each in earlier if each.kind is Kind.QUESTION and not each.ended)):
+        for token in (*tokens, *(entry.token for entry in earlier if entry.kind is Kind.QUESTION and not entry.ended)):
             self.withdraw(host, token)
 
     def withdraw_wordings(self, host: AgentHost, token: str, asked: Container[str]) -> None:
@@ -313,7 +322,7 @@ class Questions:
             self.withdraw(host, token)
 
     def withdraw_orphans(self, host: AgentHost) -> None:
-        """A crash may have come after the end of a cancelled turn was saved, and before its questions were withdrawn."""
+        """Withdraw questions whose turn is gone. A crash can fall between ending a cancelled turn and withdrawing."""
         if host.undone is not None and not self.sleeping.of(host.id) and (asked := host.undone.open_questions()):
             turns = {message.turn_id for message, _ in host.unhandled()}
             for entry in asked:
@@ -321,13 +330,13 @@ class Questions:
                     self.withdraw(host, entry.token)
 
     def withdraw(self, host: AgentHost, token: str) -> None:
-        """Withdraw a question, unless it has an end."""
+        """Withdraw a question, unless it has already ended."""
         host.questions.pop(token, None)
         self.interrupted.discard(token)
         self._runner.spawn(self._end_as_withdrawn(token))
 
     async def withdraw_left_out(self, history: Descent) -> None:
-        """Withdraw the questions of undone turns that may have come of left-out input. A turn that does come again asks anew."""
+        """Withdraw questions that may stem from input that a restore skipped. A turn that does rerun asks again."""
         from participant.effects.left_out import orphaned_questions
 
         entries = await self._ledger.ask(lambda: self._ledger.backend.entries((State.CLAIMED,)))
@@ -347,15 +356,16 @@ class Questions:
 
 
 def _unlist(host: AgentHost, token: str) -> None:
-    # A turn stays away in spite of an answer while its agent is handed over. By the question, the next host finds that answer.
+    # During a handover a turn stays suspended even if answered. The next host needs the question to find the answer.
     if host.away is None and host.questions.pop(token, None) is not None:
         host.touch()
 
 
 def _inherit(host: AgentHost, original: str, token: str) -> None:
-    """A fork asks the original's question under a token of its own, with the time that was left."""
+    """Give a question inherited by a fork its new token, keeping the remaining time."""
     if (question := host.questions.pop(original, None)) is not None:
-        question.token, question.unsure = token, True
+        question.token = token
+        question.unsure = True
         host.questions[token] = question
 
 

@@ -1,13 +1,16 @@
-"""The entries of sleeping turns in the effect ledger.
+"""Closes and reopens the effect ledger entries of sleeping turns.
+
+An *open* entry is read at every start. A *closed* one is not, and is pruned with the old epochs unless it is *spared*.
 
 Rules:
-    * When an agent falls asleep, a committed epoch has its turn's journal. Only a rollback to an older epoch can need the
-      entries, so they are closed as if the turn had committed. A start reads none of them, and they go with the old epochs.
-    * A shared ledger spares the open questions, since any participant may take their answers.
-    * An entry is opened again before anything more happens to it. So an answer that its turn has not seen is among the
-      few entries that a start reads.
-    * In a shared ledger a question may be answered just before it is closed, so it is read once more. No epoch is reported
-      until then. After a crash it is thus among the entries that were closed since the epoch, which a start reads, too.
+    * When an agent falls asleep, a committed epoch contains its turn's journal. Only a rollback to an older epoch can
+      need the entries, so they are closed as if the turn had committed.
+    * A shared ledger spares unanswered questions, since any participant may accept their answers.
+    * An entry is reopened before it is changed again. So an answer that its turn has not seen is among the few entries
+      that are read at a start.
+    * In a shared ledger a question may be answered just before it is closed, so it is read again afterwards. No epoch
+      is reported until then. After a crash it is therefore among the entries closed since the epoch, which a start also
+      reads.
 """
 
 from __future__ import annotations
@@ -33,10 +36,10 @@ class RestingEntries:
         self._ledger = ledger
         self._runner = runner
         self._closing: dict[str, asyncio.Task[None]] = {}
-        """By agent."""
+        """The pending close operation of each agent."""
         self._checks: set[asyncio.Task[None]] = set()
         self.decided: set[str] = set()
-        """Tokens of entries with a person's decision. No journal has that, so they stay open."""
+        """Tokens of entries that hold an operator's decision. No journal has a copy, so they stay open."""
 
     def close(
         self,
@@ -56,7 +59,9 @@ class RestingEntries:
             suspended: The claim ids of the steps that a drain has suspended, by token. They may end in another ledger,
                 so they are marked here, or they would stay in doubt.
         """
-        ledger, incarnation, before = self._ledger, self._ledger.fence().incarnation, self._closing.get(agent)
+        ledger = self._ledger
+        incarnation = self._ledger.fence().incarnation
+        before = self._closing.get(agent)
         spare = ledger.extras.spare if ledger.backend.shared else None
         if not ledger.extras.has_places or (ledger.backend.shared and spare is None):
             return
@@ -65,6 +70,7 @@ class RestingEntries:
 
         async def write() -> None:
             fence = ledger.fence()
+            # After a rollback the turn may need these entries again, so they must stay open.
             if fence.incarnation == incarnation:
                 for token, claim_id in (suspended or {}).items():
                     await ledger.backend.take(token, fence, SUSPENDED_CLAIM + claim_id, before=claim_id)
@@ -79,7 +85,8 @@ class RestingEntries:
                 await ledger.ask(write)
                 # Another participant may have taken an answer just before.
                 for token in questions if ledger.backend.shared else ():
-                    if (entry := await self._entry(token)) is not None and entry.ended:
+                    entry = await self._entry(token)
+                    if entry is not None and entry.ended:
                         await self.reopen(entry)
             finally:
                 if self._closing.get(agent) is task:
@@ -91,7 +98,7 @@ class RestingEntries:
                 self.holds_epochs(task)
 
     def holds_epochs(self, task: asyncio.Task[None] | None) -> None:
-        """This task may find a closed question with an answer."""
+        """Delay epoch reports until this task, which may find an answer on a closed question, has finished."""
         if task is not None and self._ledger.backend.shared:
             self._checks.add(task)
             task.add_done_callback(self._checks.discard)
@@ -99,11 +106,11 @@ class RestingEntries:
     async def wait_checked(self) -> None:
         """Return when an epoch may be reported. Raises `StoreError` if the ledger does not answer."""
         if self._checks and (await asyncio.wait(self._checks, timeout=ROLLBACK_TOLD_SECONDS))[1]:
-            why = "it has not said yet whether the questions of sleeping turns are answered"
+            why = "timed out checking whether the questions of sleeping turns are answered"
             raise StoreError("get", "effect ledger", why)
 
     async def use(self, agent: str, token: str, *, ended_too: bool = False) -> None:
-        """A turn that may have slept goes on with this entry, which must not be deleted meanwhile."""
+        """Reopen an entry that a resumed turn is about to use, so that it is not pruned."""
         if (closing := self._closing.get(agent)) is not None:
             await asyncio.wait({closing})
         entry = await self._entry(token)
@@ -114,18 +121,21 @@ class RestingEntries:
         """Undo `close` for one entry."""
         ledger = self._ledger
         if entry.closed_after >= 0 and ledger.extras.has_places:
-            with suppress(Refused):  # it has just gone with its epoch
+            with suppress(Refused):  # it has just been pruned with its epoch
                 await ledger.ask(lambda: ledger.backend.place(entry.token, entry.places, ledger.fence()))
 
     async def release(self, entry: Entry) -> None:
-        """A question was withdrawn while it was closed. It need not be spared any more."""
+        """Stop sparing a question that was withdrawn while it was closed."""
         ledger = self._ledger
         if entry.closed_after >= 0 and ledger.backend.shared:
             await self.reopen(entry)
             await ledger.ask(lambda: ledger.backend.close_turn((entry.token,), entry.closed_after, ledger.fence()))
 
     async def ended_questions(self, closed_from: int | None) -> list[Entry]:
-        """Questions with an end whose turns have not committed, or have since this epoch. The ledger must know of all rollbacks."""
+        """Return ended questions whose entries are open, or were closed since the epoch `closed_from`.
+
+        The ledger must already know of all rollbacks.
+        """
         ledger = self._ledger
         if (read := ledger.extras.perhaps_undone) is not None:
             return [*filter(_has_ended, await ledger.ask(lambda: read(ledger.fence(), closed_from=closed_from)))]

@@ -1,4 +1,4 @@
-"""Finds out what became of an undone step that a new call equals (`participant.agents.undo.effects`)."""
+"""After an undo, reuses the result of an undone step for an equal new call (`participant.agents.undo.effects`)."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ async def take_undone(
     ledger: LedgerClient,
     running: RunningSteps,
 ) -> Reuse:
-    """What a new call takes from an undone step. If that is a result, the step's files are restored, too."""
+    """Return the undone step's result and restore its files, or a reason for doubt, or an empty `Reuse` to run it."""
     old, certainly_equal = undone
     result = old.result
     files = old.files

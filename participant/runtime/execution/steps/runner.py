@@ -1,10 +1,13 @@
-"""A participant's steps and questions: puts their parts together, and tells the effect ledger of turns and rollbacks.
+"""The entry point for steps and questions. Wires up their components, and reports turns and rollbacks to the ledger.
 
-`dispatch` leads each call of a turn to its end, `gate` says when a step may be claimed, `running` has the steps that
-run, `attempts` calls their functions, and `questions` waits for people.
+`dispatch` drives each call to its outcome, `gate` decides when a step may start, `running` tracks running steps,
+`attempts` calls their functions, and `questions` waits for answers.
 
-If the ledger does not answer, it is asked again as long as the turn lasts. Meanwhile this agent waits, and others go
-on. If the ledger is broken for good, or says that this process is a zombie, the participant ends.
+The effect ledger records each step under its id (*token*), and is never rolled back. A turn's entries are *closed* when
+it commits, reopened if a rollback undoes it, and pruned once no retained epoch can bring the turn back.
+
+An unreachable ledger is retried for as long as the turn lasts. That agent waits, and the others continue. If the ledger
+is permanently broken or has fenced this process, the participant stops.
 """
 
 from __future__ import annotations
@@ -74,11 +77,11 @@ log = logging.getLogger("cleancut.participant.steps")
 _CLOSE_SECONDS: Final = 1.0
 _KINDS: Final = frozenset(kind.value for kind in Kind)
 _LOOK_NS: Final = 2_000_000_000
-"""Pause between two looks into a shared ledger, for decisions that turns here wait for."""
+"""Interval for polling a shared ledger for answers and decisions made at other participants."""
 
 
 class StepListener(LedgerListener, Protocol):
-    """Learns of questions and decisions. Called on the event loop; must not block."""
+    """Notified of questions and decisions. Called on the event loop; must not block."""
 
     def question_asked(self, agent: str, token: str, question: object, expires_in: float | None) -> None:
         """A turn waits for an answer."""
@@ -94,15 +97,15 @@ class StepRunner(Part):
 
     Args:
         backend: The effect ledger.
-        hosts: Hosts of the agents that are here. The list changes with them.
+        hosts: A live view of the resident agents.
         cluster: Returns the cluster's identity, once the participant is a member.
         fence: Returns the participant's current fencing token.
         epoch: Returns the newest epoch that was started in the cluster, as far as is known here. Only a restore from
             this or an older epoch can bring back a turn that runs now.
         clock: The participant's clock.
-        listener: Learns of questions and decisions.
+        listener: Notified of questions and decisions.
         hooks: The program's hooks.
-        lease: Says when a step that must not be repeated may begin; None: always.
+        lease: Must be held to start a non-idempotent step. None disables the check.
         input_durable: See `LedgerClient.input_durable`.
         before_open: See `LedgerClient.before_open`.
     """
@@ -130,9 +133,10 @@ class StepRunner(Part):
         self._clock = clock
         self._listener = listener
         self._ledger = LedgerClient(backend, fence=fence, epoch=epoch, clock=clock, listener=listener)
-        self._ledger.input_durable, self._ledger.before_open = input_durable, before_open
+        self._ledger.input_durable = input_durable
+        self._ledger.before_open = before_open
         self.extras = self._ledger.extras
-        """What only some effect ledgers have."""
+        """The backend's optional capabilities."""
         self.search = self._ledger.search
         self._places = Places(self._ledger, hosts)
         self._running = RunningSteps(self._ledger, self)
@@ -151,12 +155,10 @@ class StepRunner(Part):
         """Turns that only wait, for an answer or for time to pass."""
         self._closed = False
         self._unheard: tuple[int, int] | None = None
-        """Rollbacks that the ledger does not know yet: the oldest epoch to which they went, and the newest
-        incarnation."""
+        """Rollbacks not yet reported to the ledger: the oldest target epoch, and the newest incarnation."""
         self._heard = asyncio.Event()
         self.logged: frozenset[tuple[int, bytes]] | None = None
-        """Turns in the replayed log that may have made steps: session, and id of the message. None: no log was
-        replayed."""
+        """Session and message id of the replayed log's turns that may have run steps. None without a log replay."""
         self._expiring: asyncio.Task[None] | None = None
         self._lost_from: int | None = None
         """The epoch of the last rollback or replay, until `look_for_answers` has used it."""
@@ -164,18 +166,20 @@ class StepRunner(Part):
     # --- from contexts ------------------------------------------------------------------------------------------------
 
     def step(self, context: Context, calls: TurnSteps, call: Call) -> Awaitable[Any]:
-        """Do a step or ask a question, or return its recorded end."""
-        run, files = run_of(context), None if context.host.files is None else files_of(context)
+        """Run a step or ask a question, or return its recorded outcome."""
+        run = run_of(context)
+        files = None if context.host.files is None else files_of(context)
         if files is not None:
             files.manager.steps.respell(call)
-        begun = run.begin(call)
-        return run.through(begun, functools.partial(self.dispatcher.lead, context, calls, run, begun, call))
+        operation = run.begin(call)
+        return run.through(operation, functools.partial(self.dispatcher.lead, context, calls, run, operation, call))
 
     def token_of(self, lineage: str, turn_id: bytes, position: Position, number: int) -> str:
         kind, name, ordinal, key = position
         return round_token(effect_token(self._cluster(), lineage, turn_id, Kind(kind), name, ordinal, key), number)
 
     def turn_over(self, context: Context, calls: TurnSteps, *, done: bool) -> None:
+        """Cancel a run's waits. If the turn is `done` and will not run again, close its ledger entries."""
         self._waiting.pop(context, None)
         for future in calls.futures:
             future.cancel()
@@ -193,13 +197,13 @@ class StepRunner(Part):
         if not done or self._closed:
             return
         calls.tokens.update(dict.fromkeys(self._inner_tokens(context)))
-        trail = run.trail if run is not None and run.in_ledger else None
-        if calls.tokens or trail is not None:
+        history = run.trail if run is not None and run.in_ledger else None
+        if calls.tokens or history is not None:
             # If the newest epoch has not cut here yet, the entry is kept for one epoch longer than needed.
-            self.spawn(self._close_turn(context, calls, trail, self._epoch(), self._fence().incarnation))
+            self.spawn(self._close_turn(context, calls, history, self._epoch(), self._fence().incarnation))
 
     def _inner_tokens(self, context: Context) -> Iterator[str]:
-        """Of what was done inside of the turn's steps, also by earlier attempts."""
+        """Yield the tokens of the turn's nested steps, including those of earlier attempts."""
         host = cast("AgentHost", context.host)
         journal = host.journals.get(context.turn_id, {})
         for step in [step for step in journal.values() if step.kind in _KINDS and step_around(step.name)]:
@@ -216,8 +220,8 @@ class StepRunner(Part):
         return len(self.agents_waiting())
 
     def agents_waiting(self) -> set[str]:
-        """The agents of these turns."""
-        nested = {each.context.top for each in self._caller.inner.values()}
+        """Return the agents whose turn is only waiting."""
+        nested = {step.context.top for step in self._caller.inner.values()}
         waiting = (context for context in self._waiting if not context.within and not is_busy(context))
         return {context.self_id for context in (*waiting, *filter(only_waits, nested))}
 
@@ -278,7 +282,7 @@ class StepRunner(Part):
 
     def added(self, hosts: Sequence[AgentHost]) -> None:
         for host in hosts:
-            if host.on_demand and host.undone is None:  # else `resumed` has seen to it, or `rolled_back` will
+            if host.on_demand and host.undone is None:  # otherwise handled by `resumed` or `rolled_back`
                 self._places.add_host(host)
 
     def removed(self, hosts: Sequence[AgentHost]) -> None:
@@ -289,14 +293,13 @@ class StepRunner(Part):
     def rolled_back(
         self, base: int, ancestry: Ancestry | None = None, line: int = 0, shards: Shards = NO_SHARDS
     ) -> None:
-        """The cluster was rolled back to this epoch. Steps of later turns may be made again.
+        """Handle a rollback to an epoch. Later turns will run again, and must find their recorded steps.
 
         Args:
-            base: The epoch. For a process that continues from its log of turns, the epoch from which the log was
-                replayed.
-            ancestry: The incarnation's ancestry. None: not known; then a step is found only at its own place.
-            line: See `Descent.line`.
-            shards: The shards that are here.
+            base: The epoch. When recovering from the turn log, the epoch from which the log was replayed.
+            ancestry: The incarnation's rollback history. If None, a step is matched only at its original position.
+            line: The session lineage. See `Descent.line`.
+            shards: The locally hosted shards.
         """
         if self._unheard is not None:
             base = min(base, self._unheard[0])
@@ -317,12 +320,13 @@ class StepRunner(Part):
     def resumed(
         self, hosts: Sequence[AgentHost], ancestry: Ancestry, *, logged: bool, shards: Shards = NO_SHARDS
     ) -> None:
-        """Suspended agents have come here. They may not have repeated all turns yet that a crash had undone."""
+        """Load the undone steps of agents that were handed over. They may still have turns to repeat after a crash."""
         self.questions.check(hosts)
         if not self.extras.has_places or (ancestry.incarnation == 1 and not logged):
             return
         history = Descent(ancestry, self._fence().participant if logged else "")
-        earlier, undone = self._places.learning, self._places.expect(hosts, shards)
+        earlier = self._places.learning
+        undone = self._places.expect(hosts, shards)
 
         async def learn() -> None:
             if earlier is not None:
@@ -334,7 +338,7 @@ class StepRunner(Part):
     async def wait_rollbacks_known(self) -> None:
         """Return when the ledger knows of all rollbacks, so that an epoch may be reported.
 
-        After a rollback to that epoch, nobody would tell the ledger which turns the rollback before has undone.
+        Otherwise, after a rollback to that epoch, the ledger would never learn which turns the previous rollback undid.
 
         Raises:
             StoreError: The ledger does not answer.
@@ -346,16 +350,16 @@ class StepRunner(Part):
             async with asyncio.timeout(ROLLBACK_TOLD_SECONDS):
                 await self._heard.wait()
         except TimeoutError:
-            why = "it does not answer, and must learn of the last rollback before another epoch commits"
-            raise StoreError("put", "effect ledger", why) from None
+            reason = "it does not answer, and must learn of the last rollback before another epoch commits"
+            raise StoreError("put", "effect ledger", reason) from None
 
     async def prune(self, oldest: int) -> int:
-        """Delete entries that are not needed if no older epoch than this is kept. Returns how many were deleted."""
+        """Delete the entries that only epochs before `oldest` need. Return how many were deleted."""
         # The ledger must know of all rollbacks first. Otherwise it could delete entries that a rollback has made
         # necessary again.
         await self._reopen()
         if dead := {letter.message.turn_id for host in self._hosts for letter in host.letters.all()}:
-            # The retry of a dead letter must find the calls that it began: they may have been carried out.
+            # A retried dead letter must find the calls that it started, since they may have taken effect.
             oldest = await self.search(lambda view: view.first_closed(dead, oldest))
         return await self._ledger.ask(lambda: self.backend.prune(oldest, self._ledger.fence()))
 
@@ -364,7 +368,7 @@ class StepRunner(Part):
             self.spawn(self._places.read_ended())
 
     def expire(self, oldest: int, *, keys: bool = False) -> None:
-        """No older epoch than this is kept. See `participant.effects.ledger.EffectLedger.expire`."""
+        """Expire entries in the background, given the oldest retained epoch. See `EffectLedger.expire`."""
         expire = self.extras.expire
         if expire is None or (self._expiring is not None and not self._expiring.done()):
             return
@@ -377,64 +381,66 @@ class StepRunner(Part):
         self._expiring = self._begun(self._guarded(self._ledger.ask(unless_rolled_back)))
 
     def fell_asleep(self, host: AgentHost, turn: SleepingTurn) -> None:
-        """A committed epoch has this turn, and its agent has left memory. See `participant.runtime.execution.steps.resting`."""
+        """Close the entries of a suspended turn that is in a committed epoch, and whose agent has left memory."""
         if host.undone is not None and not host.undone.is_plain:
-            return  # only the open entries tell which place has which token
-        message, tokens = turn.messages[0].turn_id, [*turn.steps]
+            return  # only the open entries record which position has which token
+        message = turn.messages[0].turn_id
+        tokens = [*turn.steps]
         journal = host.journals.get(message, {})
         token = functools.partial(effect_token, self._cluster(), host.lineage, message)
-        pages = {each.name: decode_page(each.result).number for each in journal.values() if each.kind == Kind.TRAIL}
+        pages = {page.name: decode_page(page.result).number for page in journal.values() if page.kind == Kind.TRAIL}
         tokens += (token(Kind.TRAIL, name, number) for name, count in pages.items() for number in range(count))
-        for step in (each for each in journal.values() if each.kind in {Kind.STEP, Kind.QUESTION}):
-            place = token(Kind(step.kind), step.name, step.ordinal, step.key)
-            tokens.append(round_token(place, round_of(journal, step.position)))
-        self.questions.resting.close(host.id, tokens, [each.token for each in turn.questions], self._epoch())
+        for step in (record for record in journal.values() if record.kind in {Kind.STEP, Kind.QUESTION}):
+            base_token = token(Kind(step.kind), step.name, step.ordinal, step.key)
+            tokens.append(round_token(base_token, round_of(journal, step.position)))
+        self.questions.resting.close(host.id, tokens, [question.token for question in turn.questions], self._epoch())
 
     def forgotten(self, host: AgentHost, turn: SleepingTurn) -> None:
-        """An agent ends while its turn is put away."""
+        """Clean up after an agent that is deleted while its turn is suspended."""
         self.fell_asleep(host, turn)
-        for each in turn.questions:
-            self.questions.withdraw(host, each.token)
+        for question in turn.questions:
+            self.questions.withdraw(host, question.token)
 
     def look_for_answers(self) -> None:
         """Wake the sleeping turns whose questions have ended since their epoch."""
-        learning, lost_from = self._places.learning, self._lost_from
+        learning = self._places.learning
+        lost_from = self._lost_from
 
-        async def look() -> None:
+        async def wake_answered() -> None:
             if learning is not None:
                 await asyncio.wait({learning})
             await self.questions.wake_answered(lost_from)
 
         self._lost_from = None
-        task = self.spawn(look())
+        task = self.spawn(wake_answered())
         self.questions.checks(task)
         self.questions.resting.holds_epochs(task)
         self.look()
 
     def turn_parked(self) -> None:
-        """A turn here waits for a decision, which may be made at any participant."""
+        """Start polling for the decision on a parked turn, which may be made at any participant."""
         self.look()
 
     async def entries(self, states: Sequence[State] = (State.CLAIMED,)) -> list[Entry]:
         """Entries of the ledger in these states."""
-        found = await self._ledger.ask(lambda: self.backend.entries(states))
-        return [entry for entry in found if entry.kind is not Kind.TRAIL]
+        entries = await self._ledger.ask(lambda: self.backend.entries(states))
+        return [entry for entry in entries if entry.kind is not Kind.TRAIL]
 
     async def open_entries(self) -> list[Entry]:
         """Open questions, and steps in doubt or under way.
 
-        A step whose end is known is included as long as one of its calls still runs.
+        A step whose outcome is known is included as long as one of its calls still runs.
         """
-        found = [entry for entry in await self.entries() if not self.needs_no_end(entry)]
-        known = {entry.token for entry in found}
+        entries = [entry for entry in await self.entries() if not self.needs_no_end(entry)]
+        known = {entry.token for entry in entries}
         for token in dict.fromkeys(step.token for step in self._running.hanging):
             entry = None if token in known else await self.entry(token)
             if entry is not None:
-                found.append(entry)
-        return found
+                entries.append(entry)
+        return entries
 
     def needs_no_end(self, entry: Entry) -> bool:
-        """Whether a claimed step is not in doubt, since a turn sleeps inside it, or has ended, and it may be repeated."""
+        """Whether an unfinished step is not in doubt, because it is repeatable and its turn sleeps or has ended."""
         if entry.kind is not Kind.STEP or entry.state is not State.CLAIMED or entry.token in self.running:
             return False
         if rests(entry):
@@ -453,7 +459,7 @@ class StepRunner(Part):
         )
 
     async def entry(self, token: str) -> Entry | None:
-        """The ledger's entry with this token; None: there is none."""
+        """Return the ledger entry with this token, if any."""
         return await self._ledger.ask(lambda: self.backend.entry(token))
 
     @property
@@ -473,7 +479,7 @@ class StepRunner(Part):
         step = self._running.by_token.get(token)
         if step is not None and (not step.late or step.waiters):
             raise Refused(
-                "under-way", f"step {token[:64]!a} is being done here; wait for its end, or give the step a timeout=..."
+                "under-way", f"step {token[:64]!a} is still running; wait for it to finish, or give it a timeout=..."
             )
         data = encode_given(schema, value, "result") if state is State.DONE else b""
         noted = self.extras.settled_with(Course(SETTLED, self._fence().incarnation, exact=False, by=by).after())
@@ -498,7 +504,7 @@ class StepRunner(Part):
         return bool(self._others)
 
     def stop(self) -> None:
-        """Cancel what runs, and begin nothing new. This process may not have any effect any more."""
+        """Cancel all running steps and start no more. This process must have no further side effects."""
         self._closed = self._ledger.closed = True
         for step in self._running:
             self._running.cancel(step)
@@ -532,10 +538,10 @@ class StepRunner(Part):
             "ledger_retries": self._ledger.retries,
         }
 
-    # --- what others decide -------------------------------------------------------------------------------------------
+    # --- remote decisions ---------------------------------------------------------------------------------------------
 
     def look(self) -> None:
-        """Look into a shared ledger now and then, as long as a turn here waits for a person."""
+        """Poll a shared ledger for as long as a local turn waits for an answer or a decision."""
         if self.backend.shared and self._looking is None and not self._closed:
             self._looking = asyncio.get_running_loop().create_task(self._look_again(), context=contextvars.Context())
 
@@ -554,29 +560,31 @@ class StepRunner(Part):
                         continue
                     self.questions.ended(entry)
                     turn = parked.get(token)
-                    if turn is not None and (
-                        entry.accepted in {turn.intent, LEFT_OVER}
-                        if turn.cause == "diverged"
-                        else entry.state is not State.CLAIMED
-                    ):
+                    if turn is None:
+                        continue
+                    if turn.cause == "diverged":
+                        settled = entry.accepted in {turn.intent, LEFT_OVER}
+                    else:
+                        settled = entry.state is not State.CLAIMED
+                    if settled:
                         self._listener.step_settled(token)
         except (StoreError, ConfigError, FencedError) as error:
-            log.info("effect ledger: %s", error)  # the listener has learnt of it
+            log.info("effect ledger: %s", error)  # the listener was already notified
         finally:
             self._looking = None
 
     async def _reopen(self) -> None:
-        unheard = self._unheard
-        if unheard is None:
+        unreported = self._unheard
+        if unreported is None:
             return
-        await self._ledger.ask(lambda: self.backend.reopen(unheard[0], self._ledger.fence()))
-        if self._unheard == unheard:
+        await self._ledger.ask(lambda: self.backend.reopen(unreported[0], self._ledger.fence()))
+        if self._unheard == unreported:
             self._unheard = None
             self._heard.set()
 
     async def _learn(self, history: Descent, undone: Expected) -> None:
         await self._reopen()
-        # A step of an undone turn goes on, even if the ledger has not yet answered its claim.
+        # Steps of undone turns keep running. Wait for their claims, or the read below would miss them.
         await self._caller.wait_claimed()
         if history.ancestry.left_out:
             await self.questions.withdraw_left_out(history)
@@ -586,7 +594,7 @@ class StepRunner(Part):
             self.questions.withdraw_orphans(host)
 
     async def _close_turn(
-        self, context: Context, calls: TurnSteps, trail: Trail | None, after: int, incarnation: int
+        self, context: Context, calls: TurnSteps, history: Trail | None, after: int, incarnation: int
     ) -> None:
         """Tell the ledger that a turn has ended, unless the cluster was rolled back meanwhile.
 
@@ -594,8 +602,8 @@ class StepRunner(Part):
         deleted with the old epochs, and the turn would do its steps once more.
         """
         tokens = tuple(calls.tokens)
-        if trail is not None:
-            tokens += tuple(await self.trails.close(context, trail, lambda: self._fence().incarnation == incarnation))
+        if history is not None:
+            tokens += tuple(await self.trails.close(context, history, lambda: self._fence().incarnation == incarnation))
 
         async def close() -> None:
             fence = self._ledger.fence()
@@ -631,11 +639,11 @@ class StepRunner(Part):
     def _done(self, task: asyncio.Task[None]) -> None:
         self._others.discard(task)
         if not task.cancelled():
-            task.exception()  # the listener has learnt of errors that matter
+            task.exception()  # the listener was already notified of fatal errors
 
     async def _guarded(self, coroutine: Coroutine[Any, Any, None]) -> None:
         try:
             await coroutine
         except (StoreError, ConfigError, FencedError, Refused) as error:
-            # The listener has learnt of errors that matter.
+            # The listener was already notified of fatal errors.
             log.info("effect ledger: %s", error)

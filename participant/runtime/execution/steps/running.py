@@ -1,11 +1,11 @@
-"""The steps that run in this process, with one record for each.
+"""Tracks the steps that are running in this process.
 
-A step runs in a task of its own, so it outlasts the wait for it. Nobody could tell afterwards whether a step has happened
-that was cut off, so it goes on, and its end is recorded. A turn that comes to it again joins it. What it streams is dropped
-while no turn waits for it.
+Each step runs in its own task, so it can outlive the turn that waits for it. Interrupting it would leave its effect
+unknown, so it runs to completion and its outcome is recorded. A rerun of the turn joins it. Its streamed output is
+dropped while no turn is waiting.
 
-Only a `repeatable` step is stopped: when its turn is cancelled or over, or goes on without it. If the attempt fails
-instead, as by a time limit, the next one is going to need the result.
+Only a `repeatable` step is stopped: when its turn is cancelled, ends, or continues without it. It is not stopped when
+the attempt fails, for example on a timeout, because the next attempt will need the result.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class Runner(Protocol):
         ...
 
     def look(self) -> None:
-        """Look into a shared ledger for what people have said elsewhere."""
+        """Poll a shared ledger for answers and decisions made at other participants."""
         ...
 
 
@@ -74,32 +74,32 @@ class RunningStep:
         self.task: asyncio.Task[Known]
         self.waiters: dict[asyncio.Future[None], tuple[Context, TurnSteps]] = {}
         self.source: StepSource | None = None
-        """What the latest call of its function streams."""
+        """The output stream of the latest attempt."""
         self.has_started = False
         """Whoever has started its task has returned from that."""
         self.calling = False
-        """Its function runs."""
+        """Whether its function is running."""
         self.pausing = False
-        """It is between two attempts."""
+        """Whether it is waiting between two attempts."""
         self.backoff: asyncio.Future[None] | None = None
-        """Setting its result ends that pause."""
+        """Resolving this future ends that wait early."""
         self.elsewhere = False
         """Its agent has moved to another participant, so its function is not called here again."""
         self.late = False
-        """An attempt of its turn has failed because it took too long, so it may hang."""
+        """Whether an attempt of its turn has timed out, which suggests that the step is hanging."""
         self.unwanted = False
-        """It is repeatable, and is stopped if its turn goes on."""
+        """Whether it is repeatable and abandoned, and will be stopped if its turn continues."""
 
 
 class RunningSteps:
-    """The records of one participant."""
+    """The running steps of one participant, by step id (token)."""
 
     def __init__(self, ledger: LedgerClient, runner: Runner) -> None:
         self._ledger = ledger
         self._runner = runner
         self.by_token: dict[str, RunningStep] = {}
         self.hanging: dict[RunningStep, None] = {}
-        """Steps that no turn can join any more: they are being stopped, or their call was repeated beside them."""
+        """Steps that can no longer be joined: they are being stopped, or a second call has superseded them."""
 
     def __iter__(self) -> Iterator[RunningStep]:
         return iter([*self.by_token.values(), *self.hanging])
@@ -115,7 +115,7 @@ class RunningSteps:
         try:
             return await work(step)
         except Exception:
-            # If its turn has ended, nobody takes the error. The ledger then has the step as in doubt.
+            # Retrieve the exception, in case the turn has ended. The step then stays in doubt in the ledger.
             cast("asyncio.Task[Known]", asyncio.current_task()).add_done_callback(asyncio.Task.exception)
             raise
         finally:
@@ -133,7 +133,7 @@ class RunningSteps:
                 ended.set_result(None)
 
     def join(self, step: RunningStep, context: Context, calls: TurnSteps) -> asyncio.Future[None]:
-        """Let a turn wait for a step, until `leave`. `asyncio.shield` would take one more round of the loop."""
+        """Register a turn as a waiter until `leave`. `asyncio.shield` would cost one more loop iteration."""
         ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         step.waiters[ended] = context, calls
         if step.source is not None:
@@ -144,7 +144,7 @@ class RunningSteps:
         return ended
 
     def leave(self, step: RunningStep, ended: asyncio.Future[None]) -> None:
-        """The step has ended, or the turn has given it up."""
+        """Remove a waiter, after the step has ended or the turn has abandoned it."""
         _, calls = step.waiters.pop(ended)
         if step.pausing:
             calls.waiting -= 1
@@ -171,26 +171,26 @@ class RunningSteps:
             self._runner.note_waiting(context, calls)
 
     def cancel(self, step: RunningStep) -> None:
-        """Cancel a step's task. A function in a thread runs on, and its result is dropped."""
+        """Cancel a step's task. A function in a thread keeps running, and its result is dropped."""
         # A task that is cancelled before its first step runs none of its code.
         step.task.add_done_callback(lambda _: self._over(step))
         step.task.cancel()
 
     def let_go(self, step: RunningStep) -> None:
-        """A turn that comes to this step is not to wait for this call of it."""
+        """Detach a step, so that no turn joins this invocation."""
         if self.by_token.get(step.token) is step:
             del self.by_token[step.token]
             self.hanging[step] = None
 
     def stop(self, step: RunningStep) -> None:
-        """End a step that may be repeated or has taken steps, unless an open turn waits for it."""
+        """Cancel a step that is repeatable or has nested steps, unless an open turn is waiting for it."""
         if self.by_token.get(step.token) is step and all(context.closed for context, _ in step.waiters.values()):
             step.task.add_done_callback(lambda _: self.abandon(step.token, repeatable=step.call.idempotent))
             self.cancel(step)
             self.let_go(step)
 
     def abandon(self, token: str, *, repeatable: bool) -> None:
-        """No turn comes to this step again. If it has a claim without an end, or is left with one, see to that."""
+        """Clean up a step that no turn will reach again: release its unfinished claim, or keep it as in doubt."""
         if (step := self.by_token.get(token)) is None:
             self._runner.spawn(self._abandon(token, repeatable=repeatable))
         else:
@@ -204,16 +204,14 @@ class RunningSteps:
         if repeatable:
             await ledger.ask(lambda: ledger.backend.end(token, ledger.fence(), entry.claim_id, State.RELEASED))
         elif (spare := ledger.extras.spare) is not None:
-            # It is in doubt, and stays in sight until somebody settles it.
+            # The step is in doubt. Exempt it from pruning until an operator settles it.
             await ledger.ask(lambda: spare((token,), ledger.fence()))
 
     def stay(self, agents: Container[str]) -> None:
-        """Only these agents stay here in the next incarnation. Others may soon run at another participant.
+        """Stop starting calls for all but these agents, since the others may soon run at another participant.
 
-        If a call for one of the others is under way, it goes on, since it cannot be taken back. Its end is recorded,
-        unless the new host has taken the step over. No further call is made here for such an agent. If a step is
-        claimed and its function does not run, the step is dropped here: the new host finds out what became of the
-        claim.
+        A call in progress continues, because it cannot be reverted. Its outcome is recorded unless the new host has
+        taken the step over. A step that is claimed but not running is dropped, and the new host resolves its claim.
         """
         for step in self:
             step.elsewhere = step.agent not in agents
@@ -221,12 +219,16 @@ class RunningSteps:
                 self.cancel(step)
 
     async def either(self, hanging: RunningStep, again: Coroutine[Any, Any, Known]) -> Known:
-        """Wait for a call that may hang, or for its repetition, whichever ends first. The old call is not cancelled."""
-        old, made = hanging.task, asyncio.get_running_loop().create_task(again)
+        """Wait for a possibly hanging call or its repetition, whichever finishes first.
+
+        The old one is not cancelled.
+        """
+        old = hanging.task
+        repeated = asyncio.get_running_loop().create_task(again)
         try:
-            await asyncio.wait({old, made}, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait({old, repeated}, return_when=asyncio.FIRST_COMPLETED)
             if old.done() and not old.cancelled() and old.exception() is None:
                 return old.result()
-            return await made
+            return await repeated
         finally:
-            made.cancel()
+            repeated.cancel()

@@ -1,4 +1,4 @@
-"""Lets people list, answer and settle the entries of an effect ledger."""
+"""Operator actions on the effect ledger: list and answer questions, and settle steps that block their turn."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 class AnswerResult(Enum):
-    """What became of an answer."""
+    """The result of answering a question."""
 
     TAKEN = "taken"
     DUPLICATE = "duplicate"
@@ -40,7 +40,7 @@ class Happened(Plain, frozen=True):
 
 
 class TakeRecorded(Plain, frozen=True):
-    """Settles a step that has diverged: it takes its recorded result, in spite of the new arguments."""
+    """Settles a step that has diverged: use its recorded result despite the new arguments."""
 
 
 Settlement: TypeAlias = Happened | DidNotHappen | TakeRecorded
@@ -55,13 +55,13 @@ class Question(Plain, frozen=True, kw_only=True):
     asked_for: float
     """Seconds since the question was asked here, or since the last restore if it is older."""
     expires_in: float | None
-    """Seconds until it expires; None: it does not expire."""
+    """Seconds until it expires, or None if it never does."""
     input_token: str = ""
     """`Context.input_token` of the turn that asks."""
 
     @classmethod
     def of(cls, agent: str, question: WaitingQuestion, now: int, input_token: str = "") -> Question:
-        """The question in the form in which people see it."""
+        """Build the public view of a waiting question."""
         return cls(
             agent=agent,
             token=question.token,
@@ -73,9 +73,9 @@ class Question(Plain, frozen=True, kw_only=True):
 
 
 def questions_of(agent: str, turn: SleepingTurn, now: int) -> Iterator[Question]:
-    """Those of a turn that is put away."""
-    for each in turn.questions:
-        question = WaitingQuestion(each.token, b"", 0, each.question, each.deadline, None, each.at)
+    """Yield the open questions of a suspended turn."""
+    for saved in turn.questions:
+        question = WaitingQuestion(saved.token, b"", 0, saved.question, saved.deadline, None, saved.at)
         yield Question.of(agent, question, now, turn.messages[0].token)
 
 
@@ -97,12 +97,12 @@ def interrupted_questions(steps: StepRunner | None, agent: str) -> Iterator[Ques
 
 
 def input_token_of(host: AgentHost, question: WaitingQuestion) -> str:
-    """See `Question.input_token`."""
+    """Return the idempotency key of the input that led to a question."""
     return next((message.token for message, _ in host.unhandled() if message.turn_id == question.message_id), "")
 
 
 async def answer(steps: StepRunner, token: str, value: object) -> AnswerResult:
-    """See `Participant.answer`."""
+    """Answer a question on behalf of the program. Implements `Participant.answer`."""
     before = await steps.questions.answer(token, value, PROGRAM)
     if before is None:
         return AnswerResult.TAKEN
@@ -112,31 +112,31 @@ async def answer(steps: StepRunner, token: str, value: object) -> AnswerResult:
 async def settle(
     steps: StepRunner, hosts: Iterable[AgentHost], token: str, settlement: Settlement, by: str = PROGRAM
 ) -> Entry:
-    """See `Participant.settle`."""
+    """Record a decision on a step that is in doubt, has diverged or is unmatched. Implements `Participant.settle`."""
     host = next((host for host in hosts if host.parked is not None and host.parked.token == token), None)
     parked = None if host is None else host.parked
 
-    async def accept(turn: Parked, intent: bytes, what: str) -> Entry:
+    async def accept(turn: Parked, intent: bytes, decision: str) -> Entry:
         entry = (await steps.accept(token, intent)).entry
         if host is not None and host.history is not None and host.parked is turn:
-            host.history.decided(host, turn.message, SETTLED, by, f"step {plain_name(turn.step)}: {what}")
+            host.history.decided(host, turn.message, SETTLED, by, f"step {plain_name(turn.step)}: {decision}")
         return entry
 
     match settlement:
         case Happened(result=result):
-            found = await steps.settle(token, State.DONE, result, None if parked is None else parked.result, by=by)
+            response = await steps.settle(token, State.DONE, result, None if parked is None else parked.result, by=by)
         case DidNotHappen() if (
             parked is not None and parked.cause == "diverged" and parked.intent.startswith(LEFT_OVER)
         ):
             return await accept(parked, LEFT_OVER, "the turn goes on without it")
         case DidNotHappen():
-            found = await steps.settle(token, State.RELEASED, by=by)
+            response = await steps.settle(token, State.RELEASED, by=by)
         case TakeRecorded():
             if parked is None:
                 raise Refused("not-parked", f"no turn here waits for step {token[:64]!a}")
             return await accept(parked, parked.intent, "its recorded result is taken")
         case _:
             assert_never(settlement)
-    if not isinstance(found, Claimed) and found.entry.state is State.CLAIMED:
-        raise Refused("not-settled", f"step {token[:64]!a} is being done")
-    return found.entry
+    if not isinstance(response, Claimed) and response.entry.state is State.CLAIMED:
+        raise Refused("not-settled", f"step {token[:64]!a} is still running")
+    return response.entry

@@ -1,4 +1,6 @@
-"""The threads in which steps run plain functions. A step reserves a *slot* before its claim, so it starts right after.
+"""Limits the threads that run synchronous step functions.
+
+A step reserves a *slot* before it is claimed in the effect ledger, so that it can start right after the claim.
 
 A slot is held until the function returns, even if nobody waits for it any more. A function gives up its slot
 when it calls, asks or sleeps, which may take days, and when a step nested in it needs a slot or is suspended.
@@ -25,9 +27,9 @@ T = TypeVar("T")
 log = logging.getLogger("cleancut.participant.steps")
 
 _WARN_SECONDS: Final = 60.0
-"""The log names a step after the queue has not been empty for this long."""
+"""Log a warning once the queue has been non-empty for this long."""
 STEP_POOL: Final = DaemonThreads(None, "participant-step")
-"""The slots limit this pool. The loop's own few threads write the logs, so calls that hang must not use them up."""
+"""Bounded by the slots. Separate from the loop's pool, so that hanging steps cannot block log writes."""
 os.register_at_fork(after_in_child=STEP_POOL.reset)
 
 
@@ -44,7 +46,7 @@ class Slot:
         self.step = step
         self.held = False
         self.granted: asyncio.Future[None] | None = None
-        """Done when the wait in the queue is over; None: a slot was free at once."""
+        """Resolves when the wait in the queue ends. None if a slot was free immediately."""
 
     @property
     def is_reserved(self) -> bool:
@@ -123,4 +125,4 @@ class ThreadSlots:
     def _warn(self) -> None:
         self._warning = None
         first = next(iter(self._queue))
-        log.warning("step %s still waits for a thread: other steps have all %d", first.step, STEP_THREADS_MAX)
+        log.warning("step %s still waits for a thread: all %d are in use by other steps", first.step, STEP_THREADS_MAX)

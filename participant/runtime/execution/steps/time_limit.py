@@ -1,7 +1,7 @@
 """The time limit of one call of a step's function.
 
-The limit is in real time, since the other side does not follow a test's clock. It counts from when the function begins.
-A call that only waits for a thread has done nothing outside, so it must not fail and leave its step in doubt.
+The limit is in real time, since external services do not follow a test's clock. It counts from when the function
+starts: a call that is still waiting for a thread has had no effect, so it must not fail and leave its step in doubt.
 """
 
 from __future__ import annotations
@@ -22,27 +22,29 @@ _LATE_SECONDS: Final = 1.0
 
 
 class LateTimers:
-    """Sets the timers of long limits a second late, all together. Most calls have ended by then, and need none."""
+    """Creates the timers for long timeouts in batches, up to a second late. Most calls finish first, and need none."""
 
     def __init__(self) -> None:
         self.waiting: dict[TimeLimit, asyncio.Task[object]] = {}
         self._due = False
 
     def add(self, limit: TimeLimit, task: asyncio.Task[object]) -> None:
-        """A call has begun. It takes itself out of `waiting` when it ends."""
+        """Register a started call. It removes itself from `waiting` when it ends."""
         self.waiting[limit] = task
         if not self._due:
             self._due = True
             task.get_loop().call_later(_LATE_SECONDS, self._set, context=contextvars.Context())
 
     def _set(self) -> None:
-        waiting, self.waiting, self._due = self.waiting, {}, False
+        waiting = self.waiting
+        self.waiting = {}
+        self._due = False
         for limit, task in waiting.items():
             limit.set_timer(task)
 
 
 class TimeLimit:
-    """The limit of one call, which begins now or when it has its thread. None for `seconds`: it has no limit."""
+    """The timeout of one call, measured from now or from when it gets a thread. `seconds` is None for no timeout."""
 
     __slots__ = ("_began", "_loop", "_over", "_queued_at", "_seconds", "_step", "_timer", "inner", "is_default")
 
@@ -54,7 +56,7 @@ class TimeLimit:
         self._seconds = seconds
         self._queued_at = self._loop.time()
         self._began: float | None = self._queued_at
-        """None: the call waits for a thread."""
+        """The start time, or None while the call waits for a thread."""
         self.inner: InnerSteps | None = None
         self.is_default = False
         """The default limit ends when `inner` is used: nested steps have their own, and a question may take days."""
@@ -75,24 +77,24 @@ class TimeLimit:
         self._began = None
         return slot.run(begin)
 
-    async def within(self, made: Awaitable[T], late: LateTimers, advice: str = "") -> T:
-        """Await the call, and cancel that when its time is over.
+    async def within(self, call: Awaitable[T], late: LateTimers, advice: str = "") -> T:
+        """Await the call, and cancel it on timeout.
 
         Raises:
             TimeoutError: It took longer.
         """
         if self._seconds is None:
-            return await made
+            return await call
         # This is `asyncio.timeout` without its objects and calls, since every step comes here.
         task = asyncio.current_task(self._loop)
-        assert task is not None, "a step has its own"
+        assert task is not None, "a step runs in a task"
         cancelling = task.cancelling()
         if self._seconds > _LATE_SECONDS:
             late.add(self, task)
         else:
             self.set_timer(task)
         try:
-            return await made
+            return await call
         except (asyncio.CancelledError, TimeoutError):
             if not self._over or task.cancelling() > cancelling + 1:
                 raise
@@ -106,7 +108,7 @@ class TimeLimit:
         raise TimeoutError(f"step {self._step} took longer than {self._seconds:g} s{advice}")
 
     def set_timer(self, task: asyncio.Task[object]) -> None:
-        """Have the call's task cancelled when its time is over."""
+        """Schedule the cancellation of the call's task."""
         assert self._seconds is not None, "it has a limit"
         self._timer = self._loop.call_at(self._queued_at + self._seconds, self._look, task, self._seconds)
 

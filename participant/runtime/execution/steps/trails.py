@@ -1,10 +1,11 @@
-"""Keeps the trails of turns in the effect ledger: each page is an entry of its turn, and goes when its steps go.
+"""Persists replay histories in the effect ledger. Each page is an entry of its turn, and is pruned with its steps.
 
-What a turn has seen is durable before anything that rests on it happens outside. A page shares the sync of the claim
-that follows it. Before a call or a sleep it takes a sync of its own.
+The events that a turn has received must be durable before any external effect that depends on them. A page shares the
+sync of the step claim that follows it. Before an agent call or a sleep it needs its own sync.
 
-A turn without steps writes a page before it calls an agent, or makes a commit that sends. So a cancellation after a
-rollback knows that it has begun. With durability ``epoch``, or an effect ledger on a server, the turn waits for that.
+A turn without steps writes a page before it calls an agent, or makes a commit that sends messages. A cancellation after
+a rollback can then tell that the turn had started. With durability ``epoch``, or a ledger on a server, the turn waits
+for that write.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ _SOON_SECONDS: Final = 0.05
 
 
 class _Writing:
-    """How far the pages of one run are."""
+    """The write state of one run's pages."""
 
     __slots__ = ("durable", "lock", "timer", "unsynced")
 
@@ -41,13 +42,13 @@ class _Writing:
 
 
 class Trails:
-    """See `participant.runtime.execution.replay.run.TrailLedger`.
+    """Implements `participant.runtime.execution.replay.run.TrailLedger`.
 
     Args:
         ledger: The effect ledger.
         places: Knows what a crash or rollback has undone.
         cluster: Returns the cluster's identity.
-        spawn: Does something in the background.
+        spawn: Runs a coroutine in the background.
     """
 
     def __init__(
@@ -75,54 +76,56 @@ class Trails:
 
         self._spawn(wait())
 
-    async def keep(self, context: Context, trail: Trail, *, durable: bool) -> None:
+    async def keep(self, context: Context, history: Trail, *, durable: bool) -> None:
         if context.closed:
             return
         writing = self._of(context)
         async with writing.lock:
-            # After a rollback a page of the run before would count as one of the new run's.
-            while trail.due and not context.closed:
+            # Stop once the context closes: after a rollback, a stale page would be attributed to the new run.
+            while history.due and not context.closed:
                 writing.unsynced = True
-                await self._write(context, trail, lambda: not context.closed)
+                await self._write(context, history, lambda: not context.closed)
             if durable and writing.unsynced and not self._ledger.backend.shared:
-                # Any answer of a ledger is given only when all before it is durable.
+                # A barrier: the ledger responds only once all earlier writes are durable.
                 await self._ledger.ask(lambda: self._ledger.backend.entry(""))
                 writing.unsynced = False
 
-    def keep_soon(self, context: Context, trail: Trail, *, durable: bool) -> None:
+    def keep_soon(self, context: Context, history: Trail, *, durable: bool) -> None:
         if context.closed:
             return
         writing = self._of(context)
         writing.durable = writing.durable or durable
 
         def due() -> None:
-            wanted, writing.timer, writing.durable = writing.durable, None, False
-            if trail.due:
-                self._spawn(self.keep(context, trail, durable=wanted))
+            wanted = writing.durable
+            writing.timer = None
+            writing.durable = False
+            if history.due:
+                self._spawn(self.keep(context, history, durable=wanted))
 
         if writing.timer is None:
             writing.timer = asyncio.get_running_loop().call_later(_SOON_SECONDS, due, context=contextvars.Context())
 
     def turn_over(self, context: Context) -> None:
-        """A run has ended."""
+        """Drop the write state of a run that has ended."""
         writing = self._writing.pop(context, None)
         if writing is not None and writing.timer is not None:
             writing.timer.cancel()
 
-    async def close(self, context: Context, trail: Trail, still: Callable[[], bool]) -> list[str]:
-        """Write the last page of a turn that has ended, if `still` holds. Returns the tokens of all its pages."""
-        while trail.due and still():
-            await self._write(context, trail, still)
-        return self.tokens(context, trail.turn_id, trail.name, trail.pages)
+    async def close(self, context: Context, history: Trail, is_current: Callable[[], bool]) -> list[str]:
+        """Write a finished turn's last page, unless it was rolled back. Return the ids of all its pages."""
+        while history.due and is_current():
+            await self._write(context, history, is_current)
+        return self.tokens(context, history.turn_id, history.name, history.pages)
 
-    async def _write(self, context: Context, trail: Trail, still: Callable[[], bool]) -> None:
-        number, page = trail.for_ledger()
+    async def _write(self, context: Context, history: Trail, is_current: Callable[[], bool]) -> None:
+        number, page = history.for_ledger()
         entry = self._ledger.new_page(
-            context, trail, self._token(context, trail.turn_id, trail.name, number), number, page
+            context, history, self._token(context, history.turn_id, history.name, number), number, page
         )
 
         async def write() -> bool:
-            answer = await self._ledger.backend.claim(entry, self._ledger.fence()) if still() else None
+            answer = await self._ledger.backend.claim(entry, self._ledger.fence()) if is_current() else None
             return answer is not None and (isinstance(answer, Claimed) or answer.entry.claim_id == entry.claim_id)
 
         written = False
@@ -130,10 +133,10 @@ class Trails:
             written = await self._ledger.ask(write)
         finally:
             if not written:
-                trail.lost()
+                history.lost()
 
     def tokens(self, context: Context, turn_id: bytes, name: str, pages: int) -> list[str]:
-        """The tokens of a trail's pages."""
+        """Return the ledger ids of a history's pages."""
         return [self._token(context, turn_id, name, number) for number in range(pages)]
 
     def _token(self, context: Context, turn_id: bytes, name: str, number: int) -> str:

@@ -1,1 +1,1 @@
-"""The log of turns of ``durability="turn"``."""
+"""The turn log: the write-ahead log behind ``durability="turn"``."""

@@ -6,15 +6,15 @@
     replayed = logger.recover(hosts, after=position, ...)     # blocking: in a thread; the hosts have the epoch's state
     logger.note_life(life, hosts)                             # turns are logged from here on
     logger.writer.received(...) / .turn(...) / ...            # as things happen, on the loop
-    number = logger.flush()                                   # before anything of it is told to anybody
+    number = logger.flush()                                   # before any of it becomes visible externally
     await log.turns.wait_durable(number)                      # now sends, acknowledgements and outputs may leave
 
 Rules for callers:
-    * Messages that a turn sent, and acknowledgements of those that it received, leave only when the log is durable up to the
-      number that `flush` returned. Otherwise a crash could lose what others rely on.
-    * The local part of an epoch is reported only when the log is durable up to the `position` of its cut. So an epoch
-      never has anything that a crash can still take from the log.
-    * After a rollback, call `start_over`, since records after the epoch do not count any more.
+    * Release a turn's messages, and acknowledge those it received, only once the log is durable up to the number that
+      `flush` returned. Otherwise a crash could lose what peers rely on.
+    * Report an epoch's local snapshot only once the log is durable up to the `position` of its cut. An epoch then never
+      contains anything that a crash can remove from the log.
+    * After a rollback, call `start_over`, since the records after the epoch are obsolete.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class TurnLogFile:
         self.log = log
         self.writer = TurnLogWriter()
         self.logged_bytes = 0
-        """Of the records that were replayed or flushed."""
+        """The total size of the records that were replayed or flushed."""
 
     @property
     def position(self) -> int:
@@ -76,9 +76,9 @@ class TurnLogFile:
             after: The epoch's position in this log.
             received: Incoming channel -> position at the epoch's cut.
             sent: Outgoing channel -> position at the epoch's cut.
-            lines: Peer -> its line at the epoch's cut.
+            lines: Peer -> its session lineage at the epoch's cut.
             unrouted: Encoded envelopes to agents that nobody hosted.
-            allowed: The right to unpickle.
+            allowed: Permission to unpickle.
             boot: Identifies the computer's boot at the epoch's cut (`protocol.system.uptime`).
             load_resumed: Loads agents that came after the epoch.
             shards: The shards at the epoch's cut.
@@ -86,9 +86,9 @@ class TurnLogFile:
             now: Driver time.
 
         Raises:
-            CorruptLog: There is damage that is no torn tail, or records are missing. Then only a rollback helps.
+            CorruptLog: Records are missing, or damaged other than by a torn tail. Only a rollback can recover.
             RecoveryError: As `Replay.batch`.
-            StoreError: The log belongs to somebody else, or cannot be read.
+            StoreError: The log belongs to another participant, or cannot be read.
         """
         replay = Replay(
             hosts,
@@ -109,30 +109,31 @@ class TurnLogFile:
         return replay.finish(now, read_clocks())
 
     def versions_at(self, number: int) -> dict[str, int]:
-        """`LifeRecord.versions` of the record with which the log begins. Blocks, and raises as `recover`."""
+        """Read the agents' state versions from the log's first record. Blocks, and raises like `recover`."""
         for batch in self.log.read(number - 1):
             with suppress(ValueError, IndexError):
                 if isinstance(record := decode_records(batch.body)[number - batch.first], LifeRecord):
                     return record.versions
             break
-        raise BrokenLog(f"record {number} is not the beginning that the base names")
+        raise BrokenLog(f"record {number} is not the start record that the log's base refers to")
 
     async def claim(self, life: Life, hosts: Iterable[AgentHost]) -> None:
-        """Write a record after the recovered ones, durably. From now on, nothing counts that a former writer adds.
+        """Durably append a record after the recovered ones. This fences any previous writer.
 
         Raises:
-            StoreError: The disk does not work, or the former writer has just begun a segment. In the latter case, recover again.
-            FencedError: Somebody else has taken the log over.
+            StoreError: The disk has failed, or the previous writer has just started a segment. In the latter case,
+                recover again.
+            FencedError: Another process has taken over the log.
         """
         writer = TurnLogWriter()
         writer.life(life.incarnation, life.session, state_versions(hosts), __version__, read_clocks().boot)
         await self.log.wait_durable(self.log.append(*writer.take()))
 
     def start_over(self, life: Life, hosts: Iterable[AgentHost]) -> int:
-        """Log the turns of these agents from now on. Older records do not count any more.
+        """Restart the log from these agents' current state. Older records become obsolete.
 
         Returns:
-            The number of the record with which the turns begin anew.
+            The number of the first record of the restarted log.
         """
         self.writer = TurnLogWriter()
         self.note_life(life, hosts)
@@ -142,12 +143,11 @@ class TurnLogFile:
         """Write all records that the writer has. Returns the number to wait for."""
         records = self.writer.take()
         self.logged_bytes += sum(map(len, records))
-        # Records do not say in which order turns ran, if there are several. So after a crash all of them must be there,
-        # or none.
+        # One atomic append: the records do not preserve the order of their turns, so a crash must keep all or none.
         return self.log.append(*records)
 
     def note_life(self, life: Life, hosts: Iterable[AgentHost]) -> None:
-        """Say who writes the next records, and with which state versions."""
+        """Log the writer's incarnation and session, and its agents' state versions."""
         hosts = list(hosts)
         for host in hosts:
             host.state.logged = True

@@ -1,21 +1,23 @@
-"""The log of turns of one participant (`durability="turn"`): what waits for it, and how it is replayed after a crash.
+"""A participant's write-ahead log of turns (`durability="turn"`), and crash recovery from it.
 
-The machine holds frames and acknowledgements at its gates (`participant.machine.peers`), until this module says that
-the log covers them. In one turn of the event loop, this happens:
+The log's *base* is the state on which it is replayed: the last committed epoch, or freshly started agents. A *lineage*
+(``line``) is a series of sessions that continue one another from the same log.
+
+The protocol state machine holds back frames and acknowledgements (`participant.machine.peers`) until the log covers
+them. In each event loop iteration:
     1. Agents' turns run.
-    2. `tick` gives numbers to what they sent, writes all their records as one batch, and tells the machine the number
-       of the last record.
-    3. When that record is durable, frames, acknowledgements and outputs leave.
+    2. `tick` numbers what they sent, writes their records as one batch, and gives the machine the last record's number.
+    3. Once that record is durable, frames, acknowledgements and outputs are released.
 
-After a crash, `recover` does this before the participant registers:
-    1. It takes the folder over, so that a frozen older process acknowledges nothing any more.
-    2. It brings the agents to the log's base (`participant.runtime.persistence.disk.turn_base`), and replays the rest. Then the
-       coordinators learn where the log ends, and the ledger decides whether the session goes on. If the log is damaged,
-       the participant registers without it, and the whole cluster goes back to an epoch. If it is whole and the code
-       does not fit it, it stays as it is, and the coordinators refuse the participant as long as the log counts.
+After a crash, `recover` runs before the participant registers:
+    1. It takes over the folder, so that a frozen older process can no longer acknowledge anything.
+    2. It loads the base (`participant.runtime.persistence.disk.turn_base`) and replays the log. The coordinators then
+       decide whether the session continues. If the log is damaged, the participant registers without it, and the whole
+       cluster rolls back to an epoch. If it is intact but the code is incompatible, it is left untouched, and the
+       coordinators refuse the participant for as long as the log is needed.
 
-The local part of an epoch is reported only when the log has everything up to its cut, and everything that was recorded
-on channels. The reason is that senders forget items once a committed epoch has them.
+An epoch's local snapshot is reported only once the log has everything up to its cut, and all recorded channel state,
+because senders discard items once a committed epoch contains them.
 """
 
 from __future__ import annotations
@@ -98,12 +100,14 @@ if TYPE_CHECKING:
 log = logging.getLogger("cleancut.participant.turns")
 
 WANTS_EPOCH_BYTES: Final = 256 * MIB
-"""A log that has grown by this since its base asks for an epoch, whatever the settings are."""
+"""A log that has grown this much since its base requests an epoch, regardless of the settings."""
 _CHECKPOINTS_NAME: Final = "checkpoint"
-"""Versions before 0.3 kept shortcuts into the log in this folder. The log has all that they have."""
+"""Versions before 0.3 kept checkpoints in this folder. They are redundant with the log."""
 
 
 class _Cut(NamedTuple):
+    """The log's state at an epoch's cut. It becomes the base if the epoch commits."""
+
     position: int
     clocks: Clocks
     lines: dict[str, int]
@@ -116,23 +120,23 @@ class _Cut(NamedTuple):
 
 
 class TurnLogListener(Protocol):
-    """Learns how far the log is durable. Called on the event loop; must not block."""
+    """Notified of the log's progress. Called on the event loop; must not block."""
 
     def turns_durable(self, number: int) -> None:
         """The log is durable up to this number."""
         ...
 
     def turns_failed(self, error: SnapshotError) -> None:
-        """The participant must end: the log is poisoned, or somebody else has taken it over."""
+        """The participant must stop: the log has failed permanently, or another process has taken it over."""
         ...
 
     def epoch_wanted(self, reason: str) -> None:
-        """The log is long, so an epoch is wanted."""
+        """Request an epoch, so that the log can be truncated."""
         ...
 
 
 class TurnLog(Part):
-    """The log of turns of one participant, and its base."""
+    """The turn log of one participant, and its base."""
 
     def __init__(
         self,
@@ -151,15 +155,17 @@ class TurnLog(Part):
         self._observer = observer
         self._outline = outline
         self.ledger = ledger
-        """Returns the name of the effect ledger at hand."""
+        """Returns the name of the effect ledger in use."""
         self._wants_epoch_bytes = min(wants_epoch_bytes or WANTS_EPOCH_BYTES, WANTS_EPOCH_BYTES)
         self._folder = folder
         self._cluster = cluster
         self._participant = participant
         self._listener = listener
         self._tasks = tasks
-        self._log, log.has_turns = log.turns, True
-        self._log.on_durable, self._log.on_failure = self._durable, listener.turns_failed
+        self._log = log.turns
+        log.has_turns = True
+        self._log.on_durable = self._durable
+        self._log.on_failure = listener.turns_failed
         self._logger = TurnLogFile(self._log)
         self._base: TurnBase | None = None
         self.base_epoch = 0
@@ -167,38 +173,38 @@ class TurnLog(Part):
         self._life: Life | None = None
         self._agents: tuple[str, ...] = ()
         self._resumed = ""
-        """See `Recovered`."""
+        """The ticket that identifies the latest handover of agents to this participant."""
         self._ordered: Clocks | None = None
         self._closed = NO_SHARDS
         self._writing = asyncio.Lock()
         self.disturbed = False
-        """Whether a recovery has begun to change agents. If it then fails, their state does not count."""
+        """Whether recovery has started to modify agents. If it then fails, their state is invalid."""
         self.given_up = os.environ.get(GIVE_UP_LOG, "").strip()
-        """The line of a log that an operator gives up."""
+        """The lineage whose log an operator has chosen to discard."""
         self.unfit: UnfitLog | None = None
-        """The log that `recover` has found whole, and could not replay with this code."""
+        """Set if `recover` found an intact log that this code cannot replay."""
         self._beginning: asyncio.Task[None] | None = None
-        """The task that writes where the log begins. Nothing else is written before it has ended."""
+        """The task that writes the start record and the base. Nothing else is written until it finishes."""
         self._active = False
-        """Whether turns are logged now. If not, what happens does not count."""
+        """Whether turns are being logged. Anything that happens otherwise is discarded."""
         self._lines: dict[str, int] = {}
         self._acknowledged: dict[str, int] = {}
         self._cuts: dict[int, _Cut] = {}
         self._outputs: list[tuple[int, int]] = []
         """Numbers of records, each with the newest output that the log covers up to there."""
         self._asked = -1, 0
-        """The position of the base, and the doublings of the log, when it has last asked for an epoch."""
+        """The base position and the number of size doublings at the last epoch request."""
         self._newest = 0
         """The newest output in `_outputs` so far."""
         self._has_checkpoints = folder.has(_CHECKPOINTS_NAME)
         self.loaded_bytes = 0
-        """Of the state on which the log was replayed."""
+        """The size of the state on which the log was replayed."""
         self._base_bytes = 0
         """`TurnLogFile.logged_bytes` at the base."""
         self.history: tuple[str, list[bytes]] | None = None
-        """The cluster's identity in a log that was replayed, and the records of the history since its base."""
+        """After a replay, the log's cluster identity and its turn history records since the base."""
 
-    # --- the way back -------------------------------------------------------------------------------------------------
+    # --- recovery -----------------------------------------------------------------------------------------------------
 
     async def recover(
         self,
@@ -212,7 +218,7 @@ class TurnLog(Part):
         allowed: PickleAllowed | None,
         now: Callable[[], int],
     ) -> Recovered | None:
-        """Bring the agents to where the log ends. None: there is no usable log, and the agents' state does not count.
+        """Replay the log onto the agents. Return None if there is no usable log; their state is then invalid.
 
         The log says which agents are here, since some may have come to this participant or left it.
 
@@ -220,7 +226,8 @@ class TurnLog(Part):
             StoreError: Store or disk do not work, or the log belongs to another participant.
             FencedError: A newer process of the participant has the folder.
         """
-        base, loader.migrates = None, False
+        base = None
+        loader.migrates = False
         try:
             base = await asyncio.to_thread(read_base, self._folder)
             if base is not None:
@@ -229,17 +236,18 @@ class TurnLog(Part):
                 self._base = base
                 self._nothing_recovered()
                 return None
-            # A newer process than the base's may have died before it wrote a base of its own. Then it has logged nothing.
-            life, highest = Life(base.incarnation, base.session), await asyncio.to_thread(self._folder.highest)
-            life = max(life, highest or life)
-            await self._log.log.begin(life)
+            # A newer process may have died before writing its own base. It has then logged nothing.
+            writer = Life(base.incarnation, base.session)
+            highest = await asyncio.to_thread(self._folder.highest)
+            writer = max(writer, highest or writer)
+            await self._log.log.begin(writer)
             self.disturbed = True
             if getattr(self._folder, "in_database", False):
-                # Its stand-in, or the participant itself, may have taken an epoch and dropped turns until now.
+                # Reread it: until the takeover above, the previous writer could commit an epoch and truncate the log.
                 base = await asyncio.to_thread(read_base, self._folder) or base
 
             if self.given_up == str(base.line):
-                raise BrokenLog(f"{GIVE_UP_LOG} gives it up")
+                raise BrokenLog(f"{GIVE_UP_LOG} is set to discard it")
 
             hosts = {agent: host_of(agent) for agent in base.agents}
             cluster = ClusterIdentity(base.identity or base.cluster)
@@ -250,25 +258,26 @@ class TurnLog(Part):
                 if not covers(name):
                     shards.notes.add(name, shards.held)
                     shards.filed.add_ledger(name, shards.held)
-                    shards.asleep = {agent: with_ledgers(each, (name,)) for agent, each in shards.asleep.items()}
+                    shards.asleep = {agent: with_ledgers(record, (name,)) for agent, record in shards.asleep.items()}
             if self._observer is not None:
                 # Tell the observer before the claim. If the process dies during the claim, the next one already reads
                 # what it has written.
                 self._observer.log_recovered(recovered, hosts.values(), self._logger.position)
             for host in hosts.values():
                 host.has_done(name for name in base.ledgers if not covers(name))
-            # Others will now learn where the log ends. So an older process that still writes must not add to it any more.
-            await self._logger.claim(life, hosts.values())
+            # Fence any older writer before peers learn where the log ends.
+            await self._logger.claim(writer, hosts.values())
         except (CorruptLog, ObjectCorrupt, ObjectMissing, RecoveryError) as error:
             if self.disturbed:
-                # A newer process may have begun the log anew since its base was read. That log is whole, and not ours.
+                # A newer process may have restarted the log since its base was read. That log must not be discarded.
                 await asyncio.to_thread(self._folder.check)
             if base is not None and self.disturbed and _is_of_the_code(error):
-                found = Resumption(session=base.session, line=base.line, incarnation=base.incarnation)
-                self._base, self.unfit = base, UnfitLog(found, one_line(str(error), REASON_CHARS_MAX))
+                resumption = Resumption(session=base.session, line=base.line, incarnation=base.incarnation)
+                self._base = base
+                self.unfit = UnfitLog(resumption, one_line(str(error), REASON_CHARS_MAX))
                 return None
-            log.error(  # noqa: TRY400 - its sentence says it all
-                "%s: everybody goes back to an epoch, since the log of turns is of no use: %s", self._participant, error
+            log.error(  # noqa: TRY400 - a traceback adds nothing
+                "%s: the cluster rolls back to an epoch, because the turn log is unusable: %s", self._participant, error
             )
             await asyncio.to_thread(self._put_aside)
             self._nothing_recovered()
@@ -285,7 +294,7 @@ class TurnLog(Part):
 
     def _check(self, base: TurnBase) -> None:
         if (base.cluster, base.participant) != (self._cluster, self._participant):
-            raise RecoveryError(f"{self._folder.path} is of {base.participant} in cluster {base.cluster}")
+            raise RecoveryError(f"{self._folder.path} belongs to {base.participant} in cluster {base.cluster}")
 
     async def _replay(
         self,
@@ -302,47 +311,59 @@ class TurnLog(Part):
         sent: dict[str, int] = {}
         received: dict[str, int] = {}
         unrouted: Iterable[Delivery] = ()
-        input_position, tokens = base.input_from, []
+        input_position = base.input_from
+        tokens = []
         if base.snapshot:
             clock = None if base.repeated is None else base.repeated.clock
             own = await loader.load_own(base.snapshot, clock=clock, elapsed_ns=elapsed_ns)
             self.loaded_bytes = own.snapshot.state_bytes
-            snapshot, unrouted, tokens = own.snapshot, own.unrouted, own.input_tokens
+            snapshot = own.snapshot
+            unrouted = own.unrouted
+            tokens = own.input_tokens
             sent = {channel.target: channel.sent for channel in snapshot.outgoing}
             received = {channel.source: channel.received for channel in snapshot.incoming}
             if base.repeated is not None:
-                sent, received = dict(base.repeated.sent), dict(base.repeated.received)
+                sent = dict(base.repeated.sent)
+                received = dict(base.repeated.received)
             input_position = snapshot.input_position or 0
             hosts.update((host.id, host) for host in own.hosts)
-            shards.held, shards.notes, shards.asleep = snapshot.shards or NO_SHARDS, own.notes, own.asleep
+            shards.held = snapshot.shards or NO_SHARDS
+            shards.notes = own.notes
+            shards.asleep = own.asleep
             shards.filed = own.filed
         elif base.order is not None:
-            order = msgspec.structs.replace(base.order, elapsed_ns=base.order.elapsed_ns + elapsed_ns)
-            loaded = await load(order)
-            unrouted, tokens = loaded.unrouted, list(loaded.input_tokens)
+            restore = msgspec.structs.replace(base.order, elapsed_ns=base.order.elapsed_ns + elapsed_ns)
+            loaded = await load(restore)
+            unrouted = loaded.unrouted
+            tokens = list(loaded.input_tokens)
             hosts.update((host.id, host) for host in loaded.hosts)
-            shards.notes, shards.asleep, shards.filed = loaded.notes, loaded.asleep, loaded.filed
+            shards.notes = loaded.notes
+            shards.asleep = loaded.asleep
+            shards.filed = loaded.filed
         else:
             for host in hosts.values():
                 host.descend(base.was.get(host.id, host.id))
                 cluster = ClusterIdentity(base.identity or base.cluster)
                 start_fresh(host, cluster, base.fresh_of.get(host.id, base.fresh))
-        self._resumed, shards.tokens = base.resumed, tokens
+        self._resumed = base.resumed
+        shards.tokens = tokens
 
-        def load_resumed(record: ArrivedRecord, came: Clocks) -> tuple[list[AgentHost], list[bytes], list[TokenPair]]:
-            order = record.order
-            aged = msgspec.structs.replace(order, elapsed_ns=order.elapsed_ns + read_clocks().since(came))
-            found = loader.load_suspended_now(aged, record.ledger)
-            shards.notes.extend(found.notes.all)
-            shards.asleep |= found.asleep
-            shards.filed.extend(found.filed)
-            tokens.extend(found.input_tokens)
-            self._resumed = order.ticket
-            return found.hosts, [data for _, data in found.unrouted], tokens
+        def load_resumed(
+            record: ArrivedRecord, arrived_at: Clocks
+        ) -> tuple[list[AgentHost], list[bytes], list[TokenPair]]:
+            resume = record.order
+            aged = msgspec.structs.replace(resume, elapsed_ns=resume.elapsed_ns + read_clocks().since(arrived_at))
+            arrived = loader.load_suspended_now(aged, record.ledger)
+            shards.notes.extend(arrived.notes.all)
+            shards.asleep |= arrived.asleep
+            shards.filed.extend(arrived.filed)
+            tokens.extend(arrived.input_tokens)
+            self._resumed = resume.ticket
+            return arrived.hosts, [data for _, data in arrived.unrouted], tokens
 
         if base.format > TURNS_FORMAT:
             raise RecoveryError(f"its turns have format {base.format}, and this Cleancut reads up to {TURNS_FORMAT}")
-        # Agents in an own snapshot have the version of their turns. Of others, only the log's first record tells it.
+        # Format 1 turns carry no state version. Without a snapshot, only the log's first record has it.
         unnamed = base.format == 1 and not base.snapshot
         versions = await asyncio.to_thread(self._logger.versions_at, base.position) if unnamed else None
         fp("turns.before_replay")
@@ -388,29 +409,29 @@ class TurnLog(Part):
         )
 
     def _put_aside(self) -> None:
-        """Give up turns that cannot be used, and keep a copy for people to look at. Blocks."""
+        """Discard an unusable log, keeping a copy for diagnosis. Blocks."""
         self._folder.set_aside(str(PartName.TURNS), without=BASE_NAME)
         self._base = None
         self._lines = {}
 
     @property
     def overtaken(self) -> bool:
-        """Whether another process has begun a log here after this one had found none. It had been declared dead too early."""
+        """Whether another process, wrongly declared dead, started a log here after this one found none."""
         if self._base is not None and self._base.left:
-            found = read_base(self._folder)
-            return found is not None and not found.left
+            stored = read_base(self._folder)
+            return stored is not None and not stored.left
         return self._base is None and self._folder.has(BASE_NAME)
 
-    # --- beginnings ---------------------------------------------------------------------------------------------------
+    # --- starting -----------------------------------------------------------------------------------------------------
 
     def go_on(self, hosts: Iterable[AgentHost], *, incarnation: int, session: int) -> None:
-        """Continue the replayed log, as the next session of its line."""
+        """Continue the replayed log, as the next session of its lineage."""
         assert self._base is not None, "replayed before"
-        life = Life(incarnation, session)
+        writer = Life(incarnation, session)
         self._log.hold()
-        self._logger.note_life(life, hosts)
+        self._logger.note_life(writer, hosts)
         ledgers = tuple(dict.fromkeys((*self._base.ledgers, *self._at_hand())))
-        self._begin(msgspec.structs.replace(self._base, session=session, ledgers=ledgers), life)
+        self._begin(msgspec.structs.replace(self._base, session=session, ledgers=ledgers), writer)
 
     def start_over(
         self,
@@ -423,13 +444,17 @@ class TurnLog(Part):
         fresh_of: Iterable[tuple[str, int]] = (),
         order: Restore | None = None,
     ) -> None:
-        """Begin the log anew, with agents that are fresh or come from an epoch. Older records do not count any more."""
+        """Restart the log with fresh or restored agents. Older records become obsolete."""
         hosts = list(hosts)
-        self._agents, self._resumed, self._closed = _named(hosts), "", NO_SHARDS
-        life, clocks = Life(incarnation, session), read_clocks()
+        self._agents = _named(hosts)
+        self._resumed = ""
+        self._closed = NO_SHARDS
+        writer = Life(incarnation, session)
+        clocks = read_clocks()
         self._log.hold()
-        position = self._logger.start_over(life, hosts)
-        self._base_bytes, self.loaded_bytes = self._logger.logged_bytes, 0
+        position = self._logger.start_over(writer, hosts)
+        self._base_bytes = self._logger.logged_bytes
+        self.loaded_bytes = 0
         # The base names the record with which the log begins. A log without this record does not belong to the base.
         self._lines = {}
         self._begin(
@@ -450,59 +475,60 @@ class TurnLog(Part):
                 was={host.id: host.lineage for host in hosts if host.lineage != host.id},
                 order=order,
                 format=TURNS_FORMAT,
-                # Without an order, nothing else tells a restart which lost ledgers the agents began with.
+                # Without a restore command, only this tells a restart which lost ledgers the agents started with.
                 ledgers=(*self._at_hand(), *sorted({name for host in hosts if order is None for name in host.unheard})),
             ),
-            life,
+            writer,
         )
         if self._observer is not None:
             self._observer.log_begun(position)
 
     async def note_order(self, order: Restore, input_from: int) -> None:
-        """See `participant.runtime.execution.turn_log.unbegun`."""
+        """Persist a restore command, so that a recovery worker can write the base if this process dies first."""
         from participant.runtime.execution.turn_log.unbegun import note_order
 
         await note_order(self._folder, order, input_from)
 
     def _at_hand(self) -> tuple[str, ...]:
-        """The name of the effect ledger at hand; empty: there is none."""
+        """Return the name of the effect ledger in use, or an empty tuple if there is none."""
         name = self.ledger()
         return (name,) if name else ()
 
     def input_from(self, position: int) -> None:
-        """Note the position in the input log after which input enters. Call this in the step in which the agents start."""
+        """Set the input log position after which input is consumed. Call this synchronously with the agents' start."""
         assert self._base is not None, "just decided on"
         self._base = msgspec.structs.replace(self._base, input_from=position)
 
-    def _begin(self, base: TurnBase, life: Life) -> None:
+    def _begin(self, base: TurnBase, writer: Life) -> None:
         self._base = msgspec.structs.replace(base, outline=self._outline)
-        self._life = life
+        self._life = writer
         self._cuts.clear()
         self._outputs.clear()
         self._acknowledged.clear()
         self._active = True
-        self._beginning = self._tasks.spawn(self._release(life, self.position), name="begin the log of turns")
+        self._beginning = self._tasks.spawn(self._release(writer, self.position), name="begin the log of turns")
 
-    async def _release(self, life: Life, beginning: int) -> None:
+    async def _release(self, writer: Life, beginning: int) -> None:
+        # The order matters: the base refers to the start record, and later records are useless without the base.
         try:
-            await self._log.log.begin(life)
+            await self._log.log.begin(writer)
             self._log.release(beginning)
             await self._log.wait_durable(beginning)
             await self._write_base()
         except (StoreError, FencedError) as error:
             self._listener.turns_failed(error)
         else:
-            if self._life == life:
+            if self._life == writer:
                 self._log.release()
 
     def halt(self) -> None:
-        """A rollback begins. What happens from now on does not count, nor do records that are not written yet."""
+        """Stop logging for a rollback. Later activity and unwritten records are discarded."""
         self._active = False
         self._cuts.clear()
         self._outputs.clear()
 
     async def wait_begun(self) -> None:
-        """Wait until the beginning of the log is written. This must happen while the folder still belongs to this process."""
+        """Wait until the start of the log is written. This process must still own the folder."""
         if self._beginning is not None:
             await asyncio.wait({self._beginning})
 
@@ -512,25 +538,25 @@ class TurnLog(Part):
         self._log.release()
         await self._log.wait_settled()
 
-    # --- as things happen ---------------------------------------------------------------------------------------------
+    # --- logging ------------------------------------------------------------------------------------------------------
 
     def route(self, sends: Sequence[Delivery], machine: ParticipantMachine) -> list[tuple[str, int, bytes]]:
-        """Where these messages will go. Deferred markers take their numbers before them, so they are logged now."""
+        """Return the messages' routes. Deferred markers are numbered before the messages, so they are logged now."""
         for marker in machine.mark_ahead(sends):
             self.sent(marker)
         return machine.route(sends)
 
     def turns(self, turns: Sequence[Committed], machine: ParticipantMachine) -> None:
-        """Log turns that have committed, in this order, just before the machine gets the messages that they sent."""
+        """Log committed turns in order. Call this just before the machine gets their messages."""
         clocks = read_clocks()
-        ways = self.route([delivery for turn in turns for delivery in turn.result.sends], machine)
+        routes = self.route([delivery for turn in turns for delivery in turn.result.sends], machine)
         start = 0
         for envelope, attempt, result, so_far in turns:
             end = start + len(result.sends)
             self._logger.writer.turn(
                 envelope,
                 changes=list(result.changes),
-                sends=ways[start:end],
+                sends=routes[start:end],
                 timers=result.timers,
                 outputs=result.outputs,
                 steps=for_history(result.steps) if result.steps else (),
@@ -544,22 +570,22 @@ class TurnLog(Part):
             )
             start = end
 
-    def called(self, agent: str, entry: FinishedStep | None, ways: list[tuple[str, int, bytes]]) -> None:
-        """See `CallRecord`. Call this just before the machine gets the messages."""
-        self._logger.writer.called(agent, entry, ways)
+    def called(self, agent: str, entry: FinishedStep | None, routes: list[tuple[str, int, bytes]]) -> None:
+        """Log a call's journal entry and messages. Call this just before the machine gets the messages."""
+        self._logger.writer.called(agent, entry, routes)
 
     def signals(self, agent: str, signals: Sequence[Delivery]) -> None:
-        """An agent has taken these answers and probes."""
+        """Log that an agent has consumed these replies and deadlock probes."""
         self._logger.writer.signals(agent, [message.id for message, _ in signals])
 
     def put_aside(self, letter: Letter) -> None:
-        """A message has left its mailbox as a dead letter."""
+        """Log that a message has become a dead letter."""
         self._logger.writer.ended(
             letter.message, stopped=False, reason=letter.reason, attempts=letter.attempts, at=letter.at, letter=letter
         )
 
     def stopped(self, outcome: Stopped, cause: StopCause, steps: tuple[FinishedStep, ...]) -> None:
-        """An agent was stopped, after these steps of its turn."""
+        """Log that an agent was stopped, with the steps that its turn had finished."""
         self._logger.writer.ended(
             outcome.message,
             stopped=True,
@@ -571,69 +597,71 @@ class TurnLog(Part):
         )
 
     def add(self, record: UndeliveredRecord | DecidedRecord | ResumedRecord | WokenRecord) -> None:
-        """An agent has changed outside of a turn."""
+        """Log a change to an agent outside a turn."""
         self._logger.writer.add(record)
 
     def add_encoded(self, record: bytes) -> None:
-        """Add a record of the history."""
+        """Log an encoded turn history record."""
         self._logger.writer.add_encoded(record)
 
     def failed(self, message: Envelope, outcome: RetryAfter) -> None:
-        """A message has failed, and is handled again later."""
+        """Log a failed attempt that will be retried."""
         self._logger.writer.failed(message, reason=one_line(outcome.reason, REASON_CHARS_MAX), at=read_clocks().wall)
 
     def added(self, hosts: Sequence[AgentHost]) -> None:
-        """See `Part`. Their turns note what they change."""
+        """Enable change tracking for the agents' state."""
         for host in hosts:
             host.state.logged = True
 
     def resume_ordered(self) -> None:
-        """An order to load suspended agents has come. It says how old their timers are at this moment."""
+        """Record when a resume command arrived. The ages of its agents' timers are relative to that moment."""
         self._ordered = read_clocks()
 
     def resumed(self, order: Resume, hosts: Sequence[AgentHost]) -> None:
-        """The agents of that order are here from now on."""
-        came = self._ordered
-        assert came is not None, "the order came before"
+        """Log the arrival of the agents of a resume command."""
+        received_at = self._ordered
+        assert received_at is not None, "`resume_ordered` is called first"
         versions = state_versions(hosts)
-        self._logger.writer.arrived(ArrivedRecord(order, versions, came.wall, came.uptime, self.ledger()))
-        self._agents, self._resumed = tuple(sorted((*self._agents, *order.agents))), order.ticket
+        self._logger.writer.arrived(ArrivedRecord(order, versions, received_at.wall, received_at.uptime, self.ledger()))
+        self._agents = tuple(sorted((*self._agents, *order.agents)))
+        self._resumed = order.ticket
 
     async def arrived_durably(self) -> str:
-        """Wait until the log has the agents that have come so far. Returns the last ticket."""
+        """Wait until all agent arrivals so far are durable. Return the latest handover ticket."""
         ticket = self._resumed
         await self.wait_begun()
         await self._log.wait_durable()
         return ticket
 
     def shards_changed(self, effect: ChangeShards) -> None:
-        """These shards are here from now on."""
+        """Log a change to the locally hosted shards."""
         self._closed = effect.closed
         self._logger.writer.add(ShardsRecord(effect.held, effect.closed))
 
     def begun(self, host: AgentHost) -> None:
-        """An agent on demand has begun."""
+        """Log the creation of an on-demand agent."""
         self._logger.writer.add(BegunRecord(host.id, host.agent.state_version, host.mailbox[0][1]))
 
     def forgotten(self, agent: str, dropped: Sequence[Delivery] | None) -> None:
-        """An agent has ended, with these messages. None: its mailbox goes to the next one."""
+        """Log an agent's deletion and its dropped messages. With None, its successor inherits the mailbox."""
         for message, _ in dropped or ():
             self._logger.writer.passed_on(message.id)
         self._logger.writer.add(ForgottenRecord(agent, with_mailbox=dropped is not None))
 
     async def left(self) -> None:
-        """The agents are handed over. The next process need not replay this log, which its code may not even fit."""
+        """Record a completed handover, so that the next process, whose code may be incompatible, skips this log."""
         assert self._base is not None, "it was a member"
         self._active = False
         self._base = msgspec.structs.replace(self._base, left=True)
         try:
             await self._write_base()
         except (StoreError, FencedError) as error:
-            log.warning("%s: the next start replays the log of turns without need: %s", self._participant, error)
+            log.warning("%s: the next start will replay the turn log unnecessarily: %s", self._participant, error)
 
     def received(self, effect: LogReceived) -> None:
-        """Messages came over a channel."""
-        received, source = self._logger.writer.received, effect.source
+        """Log messages received on a channel."""
+        received = self._logger.writer.received
+        source = effect.source
         for number, (envelope, data) in zip(effect.numbers, effect.deliveries, strict=True):
             if envelope.type == READ_TYPE:
                 self._logger.writer.position(source, number)
@@ -641,31 +669,31 @@ class TurnLog(Part):
                 received(source, number, envelope, data)
 
     def sent(self, effect: LogSent) -> None:
-        """Something that no turn sent is on a channel."""
+        """Log a channel item that was not sent by a turn."""
         if effect.message:
             self._logger.writer.passed_on(effect.message)
         self._logger.writer.sent(effect.target, effect.number, effect.item)
 
     def taken(self, position: int, data: bytes) -> None:
-        """A message came from outside. Position 0: it is in no input log."""
+        """Log an external input. `position` is 0 if it is not in an input log."""
         self._logger.writer.taken(position, data)
 
     def delivered(self, outputs: Sequence[bytes]) -> None:
-        """Sinks have taken these outputs. If this record is lost, they are delivered again, and the sinks recognise them."""
+        """Log delivered outputs. If this record is lost, they are delivered again, and the sinks deduplicate them."""
         self._logger.writer.delivered(outputs)
 
     def streams(self, lines: Mapping[ParticipantId, int]) -> None:
-        """From now on there are channels to and from these peers."""
+        """Log the current peers and their lineages."""
         for peer, line in sorted(lines.items()):
             if self._lines.get(peer) != line:
                 self._lines[peer] = line
                 self._acknowledged.pop(peer, None)
                 self._logger.writer.stream(peer, line)
-        # Forget peers that have left. If one comes back, it has a new line.
+        # Forget peers that have left. If one comes back, it has a new lineage.
         self._lines = {peer: line for peer, line in self._lines.items() if peer in lines}
 
     def tick(self, machine: ParticipantMachine, output_delivery: OutputDelivery) -> None:
-        """At the end of a turn of the event loop: write all records, and tell the machine for which number it must wait."""
+        """Flush at the end of a loop iteration, and tell the machine which record number to wait for."""
         if not self._active:
             return
         writer = self._logger.writer
@@ -687,7 +715,7 @@ class TurnLog(Part):
             self._listener.turns_durable(number)
 
     def _ask_for_an_epoch(self) -> None:
-        """The request may be lost, or its epoch aborted. So it is repeated each time that the log has doubled."""
+        """Request an epoch each time the log doubles, since a request can be lost or its epoch aborted."""
         assert self._base is not None, "turns are logged"
         doublings = (min(self.bytes_since_base, WANTS_EPOCH_BYTES) // self._wants_epoch_bytes).bit_length()
         if self._asked != (self._base.position, doublings):
@@ -695,7 +723,7 @@ class TurnLog(Part):
             self._listener.epoch_wanted(f"{self._participant}: the log of turns has {self.bytes_since_base} bytes")
 
     def outputs_through(self, number: int) -> int:
-        """Number of the newest output whose turn is durable, if the log is durable up to this number. 0: none is new."""
+        """Return the newest output that the log covers up to record `number`, or 0 if there is no new one."""
         through = 0
         while self._outputs and self._outputs[0][0] <= number:
             through = self._outputs.pop(0)[1]
@@ -706,6 +734,7 @@ class TurnLog(Part):
             number = self._logger.flush()
         except (StoreError, FencedError) as error:
             self._listener.turns_failed(error)
+            # This number never becomes durable, so nothing that waits for it is released.
             number = self._logger.position + 1
         if self._observer is not None:
             self._observer.log_flushed(number)
@@ -727,18 +756,18 @@ class TurnLog(Part):
 
     @property
     def bytes_since_base(self) -> int:
-        """Of the records that no epoch covers."""
+        """The size of the records that no epoch covers."""
         return self._logger.logged_bytes - self._base_bytes
 
     @property
     def records_since_base(self) -> int:
-        """How many those are."""
+        """The number of records that no epoch covers."""
         return 0 if self._base is None else self.position - self._base.position
 
     # --- epochs -------------------------------------------------------------------------------------------------------
 
     def cut(self, epoch: int) -> None:
-        """The agents' state is being frozen for this epoch. It has the effect of all records so far, and of none after them."""
+        """Remember the log position of an epoch's cut. The snapshot reflects exactly the records up to it."""
         if self._active:
             self._cuts[epoch] = self._cut_now()
             if self._observer is not None:
@@ -765,8 +794,8 @@ class TurnLog(Part):
         """Wait until everything that has happened so far is durable.
 
         Raises:
-            StoreError: It will never be durable.
-            FencedError: It will never count.
+            StoreError: The log has failed.
+            FencedError: Another process has taken over the log.
         """
         await self._log.wait_durable(self._flush())
 
@@ -786,16 +815,18 @@ class TurnLog(Part):
         base = self._base
         if cut is None or base is None or not self._active or not cut.snapshot or base.position > cut.position:
             return
-        self._base, self._base_bytes = _base_at(cut, base, epoch), cut.logged_bytes
+        self._base = _base_at(cut, base, epoch)
+        self._base_bytes = cut.logged_bytes
         self._tasks.spawn(self._keep(cut.position), name=f"log of turns behind epoch {epoch}")
 
     async def _keep(self, position: int) -> None:
         try:
+            # The new base must be durable before the records that it replaces are deleted.
             await self._write_base()
             fp("turns.base_written")
             await self._log.drop(position + 1)
         except StoreError as error:
-            log.warning("%s: the log of turns is not shortened: %s", self._participant, error)
+            log.warning("%s: cannot truncate the turn log: %s", self._participant, error)
         except FencedError as error:
             self._listener.turns_failed(error)
 
@@ -815,15 +846,15 @@ class TurnLog(Part):
             files = self._folder.files(_CHECKPOINTS_NAME)
             files.remove(files.names())
         except (StoreError, OSError) as error:
-            log.warning("%s: the checkpoint of an earlier version is not deleted: %s", self._participant, error)
+            log.warning("%s: cannot delete an earlier version's checkpoint: %s", self._participant, error)
 
     async def close(self) -> None:
-        """Log no more turns. The log writes those that wait when it is closed."""
+        """Stop logging turns. The underlying log writes pending records when it closes."""
         self._active = False
 
 
 def _is_of_the_code(error: SnapshotError) -> bool:
-    """Whether other code could replay the log."""
+    """Whether the error is due to incompatible code rather than a damaged log."""
     return isinstance(error, RecoveryError) and not isinstance(error, BrokenLog)
 
 
@@ -857,14 +888,14 @@ def _named(hosts: Iterable[AgentHost]) -> tuple[str, ...]:
 
 
 def _streams(replayed: Replayed) -> dict[str, ResumedStreams]:
-    found: dict[str, ResumedStreams] = {}
+    streams: dict[str, ResumedStreams] = {}
     for peer, line in sorted(replayed.lines.items()):
         sent = replayed.sent.get(peer, 0)
         items = []
-        flying = replayed.unacknowledged.get(peer, [])
-        for expected, (number, data, is_message) in enumerate(flying, sent - len(flying) + 1):
+        in_flight = replayed.unacknowledged.get(peer, [])
+        for expected, (number, data, is_message) in enumerate(in_flight, sent - len(in_flight) + 1):
             if number != expected:
-                raise BrokenLog(f"the log has item {number} to {peer} where {expected} was to come")
+                raise BrokenLog(f"the log has item {number} to {peer} where {expected} was expected")
             items.append(encode_message_item(data) if is_message else data)
-        found[peer] = ResumedStreams(line, sent, replayed.received.get(peer, 0), tuple(items))
-    return found
+        streams[peer] = ResumedStreams(line, sent, replayed.received.get(peer, 0), tuple(items))
+    return streams

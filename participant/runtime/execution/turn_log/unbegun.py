@@ -1,7 +1,8 @@
-"""Begins the log of turns of a member that was lost before it could, so that nobody has to go back for it.
+"""Initializes the turn log of a member that failed before it could, which avoids a cluster-wide rollback.
 
-Nothing leaves a member before its log has a base. So its stand-in may write the base that the member would have written, and go
-on from there. The leader knows with which agents a member has joined. One that obeys a restore order notes that before it answers.
+A log's *base* describes the state on which it is replayed, and a member sends nothing until it has one. So a recovery
+worker can write the base that the member would have written, and continue from there. The leader knows the agents with
+which a member joined, and a member saves a restore command before acknowledging it.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ ORDER_NAME: Final = "restoring"
 
 
 class _Noted(msgspec.Struct):
-    """The restore order that was answered last."""
+    """The last acknowledged restore command (`order`), its arrival time (`came`), and the input log position."""
 
     order: Restore
     came: Clocks
@@ -34,14 +35,14 @@ class _Noted(msgspec.Struct):
 
 
 async def note_order(folder: LocalFolder, order: Restore, input_from: int) -> None:
-    """Keep a restore order beside the log. Raises `StoreError` or `FencedError`."""
+    """Save a restore command next to the log. Raises `StoreError` or `FencedError`."""
     await asyncio.to_thread(
         folder.replace, ORDER_NAME, msgspec.msgpack.encode(_Noted(order, read_clocks(), input_from))
     )
 
 
 def life_after(new: NewMember) -> Life:
-    """Whoever takes the log with this keeps the member from it, even if that is only frozen and has not taken it yet."""
+    """Return a writer identity that fences the member, even if it is only frozen and has not opened the log yet."""
     return Life(new.ancestry.incarnation, new.member.session + 1)
 
 
@@ -52,7 +53,7 @@ def lacks_base(folder: LocalFolder, turns: LogPart, new: NewMember) -> bool:
     except CorruptLog:
         return False
     if base is None:
-        # One record comes before the base. With more there was a base, which has been given up as damaged.
+        # One record is written before the base. More records mean that a base existed, and was discarded as damaged.
         return turns.extent.next - turns.extent.first <= 1
     return (base.incarnation, base.line) < (new.ancestry.incarnation, new.member.session)
 
@@ -61,15 +62,17 @@ def write_first_base(folder: LocalFolder, turns: LogPart, new: NewMember, cluste
     """Write the member's base, if it has none. The log must have been taken with `life_after`. Blocks."""
     if not lacks_base(folder, turns, new):
         return
-    member, ancestry, noted = new.member, new.ancestry, None
+    member = new.member
+    ancestry = new.ancestry
+    saved = None
     if new.restored:
         try:
-            noted = msgspec.msgpack.decode(folder.get(ORDER_NAME) or b"", type=_Noted)
+            saved = msgspec.msgpack.decode(folder.get(ORDER_NAME) or b"", type=_Noted)
         except msgspec.MsgspecError:
             return
-        if (noted.order.incarnation, noted.order.session) != (ancestry.incarnation, member.session):
+        if (saved.order.incarnation, saved.order.session) != (ancestry.incarnation, member.session):
             return
-    clocks = read_clocks() if noted is None else noted.came
+    clocks = read_clocks() if saved is None else saved.came
     base = TurnBase(
         cluster=cluster,
         participant=member.id,
@@ -85,8 +88,8 @@ def write_first_base(folder: LocalFolder, turns: LogPart, new: NewMember, cluste
         fresh=member.fresh,
         fresh_of=dict(member.fresh_of),
         was={agent: first for agent in member.agents if (first := ancestry.first_name(agent)) != agent},
-        order=None if noted is None else noted.order,
-        input_from=input_from if noted is None else noted.input_from,
+        order=None if saved is None else saved.order,
+        input_from=input_from if saved is None else saved.input_from,
         format=TURNS_FORMAT,
     )
     write_base(folder, base)

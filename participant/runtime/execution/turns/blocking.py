@@ -1,10 +1,10 @@
-"""Runs handlers with ``blocking=True`` in threads. To the scheduler each is a handler that awaits.
+"""Runs handlers with ``blocking=True`` in threads. The scheduler treats them like async handlers.
 
-The thread works on the turn's buffers, and a cut reads only what is committed, so they need no lock. Steps and questions
-run on the event loop while the thread waits. The commit is on the event loop, too.
+The thread writes only to the turn's buffers, and a snapshot reads only committed state, so no lock is needed. Steps,
+questions and the commit run on the event loop while the thread waits.
 
-A thread cannot be cancelled. After a rollback its turn is closed, so its next write or send raises. The rollback does not
-wait for it, but its agent does: two handlers of one agent never run at the same time.
+A thread cannot be cancelled. After a rollback its turn is closed, so its next write or send raises. The rollback does
+not wait for it, but its agent does: two handlers of one agent never run at the same time.
 """
 
 from __future__ import annotations
@@ -33,21 +33,21 @@ if TYPE_CHECKING:
 log = logging.getLogger("cleancut.participant.turns")
 
 BLOCKING_TURNS_MAX: Final = 64
-"""Blocking handlers of one participant that run at the same time. More threads would mostly fight over the GIL."""
+"""Maximum concurrent blocking handlers per participant. More threads would mostly contend for the GIL."""
 
 
 class _Request(NamedTuple):
-    """A call that a handler wants to be made on the event loop."""
+    """A call that a handler thread asks the event loop to make."""
 
     call: Callable[[], Awaitable[Any]]
     answer: Future[Any]
 
 
 class OwnThread(Executor):
-    """Runs each function in a new daemon thread, so none waits for another and none keeps the process from ending."""
+    """Runs each function in a new daemon thread, so it neither queues nor delays process exit."""
 
     def submit(self, fn: Callable[..., Any], /, *args: Any, **more: Any) -> Future[Any]:  # noqa: ANN401 - the function's own
-        """Begin at once."""
+        """Start the function immediately."""
         future: Future[Any] = Future()
         future.set_running_or_notify_cancel()
         threading.Thread(target=lambda: future.set_result(fn(*args, **more)), name="turn-wait", daemon=True).start()
@@ -55,12 +55,13 @@ class OwnThread(Executor):
 
 
 class _HandlerThread(threading.Thread):
-    """One call of a handler."""
+    """The thread for one invocation of a handler."""
 
     def __init__(self, handler: Callable[[BlockingContext], object], context: Context) -> None:
         super().__init__(name=f"turn of {context.self_id}", daemon=True)
         assert context.host.caller is not None, "turns have a scheduler"
-        self._other, self._turn = context.host.caller.threads, context
+        self._other = context.host.caller.threads
+        self._turn = context
         blocking = BlockingContext(context, self._wait, on_loop=False)
         self._call = lambda: call_hooked("handler", "", handler, blocking)
         self._variables = contextvars.copy_context()
@@ -70,7 +71,7 @@ class _HandlerThread(threading.Thread):
         self._abandoned = False
         self.in_call = False
         self.interrupted = False
-        """Its turn is cancelled, and the handler has not been told yet."""
+        """Whether the turn is cancelled and the handler has not received the cancellation yet."""
         self.error: BaseException | None = None
         """What the handler raised."""
 
@@ -83,12 +84,12 @@ class _HandlerThread(threading.Thread):
         self._requests.put(None)
 
     async def next_request(self) -> _Request | None:
-        """Wait until the handler wants something; None: it has ended."""
-        # A simulated loop runs this in line. So the thread never runs beside it, and a seed always gives the same run.
+        """Wait for the handler's next request. Return None when it has finished."""
+        # A simulated loop runs this inline, so the handler never runs concurrently with it and stays deterministic.
         return await asyncio.get_running_loop().run_in_executor(OwnThread(), self._requests.get)
 
     def abandon(self) -> None:
-        """Answer no more requests. The handler gets `asyncio.CancelledError`, as one that awaits would."""
+        """Stop serving requests. The handler gets `asyncio.CancelledError`, as an async handler would."""
         self._abandoned = True
         if not self._answer.done():
             self._answer.set_exception(asyncio.CancelledError())
@@ -97,8 +98,8 @@ class _HandlerThread(threading.Thread):
         if threading.current_thread() is not self:
             return self._other.wait(self._turn, call)
         if isinstance(sys.exception(), asyncio.CancelledError):
-            self.interrupted = False  # a thread that it has waited for has told it
-        # First the new future, then the look at the flag: `abandon` goes the other way, so one of them sees the other.
+            self.interrupted = False  # a child thread has already propagated the cancellation
+        # Publish the future before reading the flag. `abandon` does the reverse, so one side always sees the other.
         self._answer = Future()
         if self._abandoned:
             raise asyncio.CancelledError
@@ -120,7 +121,7 @@ class BlockingTurns:
         self._room = asyncio.Semaphore(BLOCKING_TURNS_MAX)
         self._running: dict[AgentHost, _HandlerThread] = {}
         self.left_over: dict[AgentHost, None] = {}
-        """Agents whose turn was abandoned while its thread still runs. They must begin no turn."""
+        """Agents whose turn was abandoned while its thread still runs. They must not start another."""
 
     async def run(self, host: AgentHost, context: Context, handler: Callable[[BlockingContext], object]) -> None:
         """Run a handler to its end, and raise what it raises."""
@@ -140,21 +141,22 @@ class BlockingTurns:
         if thread.interrupted:
             raise asyncio.CancelledError
 
-    def interrupt(self, host: AgentHost, strands: Strands) -> bool:
-        """Have a handler's next call raise `asyncio.CancelledError`. Returns False if its task is to be cancelled instead."""
+    def interrupt(self, host: AgentHost, children: Strands) -> bool:
+        """Make a handler's next call raise `asyncio.CancelledError`. Return False if its task must be cancelled."""
         thread = self._running.get(host)
         if thread is not None:
             thread.interrupted = True
-            strands.untold = lambda: thread.interrupted and not thread.in_call
+            children.untold = lambda: thread.interrupted and not thread.in_call
         return thread is not None and not thread.in_call
 
     async def _serve(self, thread: _HandlerThread, request: _Request, context: Context) -> _Request | None:
-        """Make one call for a handler, and wait for its next request. It takes no room while it waits for the call."""
-        result, failure = None, None
+        """Make one call for a handler and wait for its next request. The concurrency slot is free during the call."""
+        result = None
+        failure = None
         thread.in_call = True
         try:
             if thread.interrupted:
-                raise asyncio.CancelledError  # noqa: TRY301 - as if the call had
+                raise asyncio.CancelledError  # noqa: TRY301 - handled like a cancelled call
             result = await request.call()
         except GeneratorExit:
             raise
@@ -175,17 +177,17 @@ class BlockingTurns:
             return await thread.next_request()
 
     def agents(self) -> set[str]:
-        """Agents with a thread that runs."""
+        """Return the agents that have a running handler thread."""
         return {host.id for host in (*self._running, *self.left_over)}
 
     def halt(self) -> None:
-        """All running turns are abandoned. Their agents are `left_over` until their threads have ended."""
+        """Abandon all running turns. Their agents stay in `left_over` until their threads exit."""
         for host in list(self._running):
-            log.info("agent %s goes on when the blocking handler of its abandoned turn has returned", host.id)
+            log.info("agent %s will resume when the blocking handler of its abandoned turn has returned", host.id)
             self.abandon(host)
 
     def abandon(self, host: AgentHost) -> None:
-        """The same for one agent, if its handler blocks."""
+        """Abandon one agent's turn, if it has a handler thread."""
         if (thread := self._running.pop(host, None)) is not None:
             thread.abandon()
             self.left_over[host] = None

@@ -1,13 +1,17 @@
-"""Makes the calls of turns, and lets them wait for their answers.
+"""Request/reply calls between agents (``ctx.call``), durable sleeps, and deadlock detection.
+
+A turn's *journal* records its calls until it commits, so that a rerun can replay them. *Signals* are control messages
+that reach no handler: replies, cancellations and probes. A waiting turn periodically sends a *probe* along the wait-for
+graph. If it comes back, there is a deadlock, and the newest call in the cycle fails.
 
 Rules:
-    * A request leaves in the same moment in which the turn's journal gets its entry. So a cut, and the log of turns, have
-      both or neither. A turn that runs again finds the entry, and does not ask again.
-    * An answer goes into that entry when it arrives, whether a turn waits for it or not.
-    * An error that the handler got stays in the entry, so a turn that runs again takes the same way. But if the error has
-      ended the attempt before any further step or call, the next attempt looks for the answer again.
-    * A read is asked for until its answer is there (`participant.runtime.api.ingress.reads`). The answer goes into the trail,
-      too: after a rollback the other agent would give another.
+    * A request is sent atomically with its journal entry, so a snapshot or the turn log has both or neither. A turn
+      that runs again finds the entry, and does not resend.
+    * A reply is stored in that entry on arrival, whether or not a turn is waiting for it.
+    * An error delivered to the handler stays in the entry, so that replay is deterministic. But if the error ended the
+      attempt before any further step or call, the next attempt waits for the reply again.
+    * A read-only request is resent until it is answered (`participant.runtime.api.ingress.reads`). Its reply is also
+      stored in the replay history, since the other agent could answer differently after a rollback.
 """
 
 from __future__ import annotations
@@ -88,36 +92,36 @@ _PROBES_BEFORE_SLEEP: Final = 2
 
 
 class Surroundings:
-    """What calls need of a participant beside its turns. This one has no log and no callers outside."""
+    """The participant services that calls need. This default has no turn log and no external callers."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
 
     def wall(self) -> int:
-        """The time of day, nanoseconds."""
+        """Return the wall-clock time in nanoseconds."""
         return self._clock.now()
 
     def is_there(self, agent: str) -> bool:
-        """Whether a message to this agent would leave now."""
+        """Whether a message to this agent can be routed now."""
         del agent
         return True
 
     def no_way(self, agent: AgentId) -> str:
-        """Why a request cannot reach this agent, or its answer cannot come back; "": they can."""
+        """Return why a request to this agent, or its reply, cannot be routed. Return "" if both can."""
         del agent
         return ""
 
     def log_call(self, agent: str, entry: FinishedStep | None, sends: list[Delivery]) -> None:
-        """An entry of a journal was written, and these messages are about to leave."""
+        """Log a journal entry and the messages that are about to be sent with it."""
 
     def log_signals(self, agent: str, signals: list[Delivery]) -> None:
-        """Answers and probes were taken out of a mailbox."""
+        """Log that signals were consumed from a mailbox."""
 
     def ended(self, request: bytes) -> None:
-        """A call from outside has its reply, or is a dead letter."""
+        """Report that an external call has been answered or dead-lettered."""
 
     def failing(self, request: bytes, reason: str) -> None:
-        """An attempt at a call from outside has failed."""
+        """Report a failed attempt at handling an external call."""
 
     def is_read(self, request: Envelope, message: type) -> bool:
         """Whether a request is known to go to a read-only handler."""
@@ -128,7 +132,7 @@ class Surroundings:
         """A read-only handler has answered this request."""
 
     def takes_read(self, message: Envelope) -> bool:
-        """See `Reads.take`."""
+        """Serve a message if it is a read-only request, and return whether it was. See `Reads.take`."""
         del message
         return False
 
@@ -140,18 +144,18 @@ class _Caller(msgspec.Struct):
     context: Context
     prober: Prober
     places: dict[Context, Places] = msgspec.field(default_factory=dict)
-    """Of the turn, and of those of its steps that call."""
+    """Assigns request ids, separately for the turn and for each of its steps that makes calls."""
     count: int = 0
     deadlines: dict[bytes, int] = msgspec.field(default_factory=dict)
-    """Of the waits that have a timeout."""
+    """Request id -> deadline, for calls with a timeout."""
     probed: int = 0
-    """How often it has looked for a circle since its newest call."""
+    """The number of deadlock probe rounds since the latest call."""
     waits: dict[bytes, tuple[Wait, asyncio.Future[None]]] = msgspec.field(default_factory=dict)
     raised: list[tuple[Exception, str, bytes]] = msgspec.field(default_factory=list)
     """Errors that the handler got, each with the name and the id of its request."""
     probe_timer: Cancellable | None = None
     reads: dict[bytes, Envelope] = msgspec.field(default_factory=dict)
-    """The requests of those waits that are reads."""
+    """The pending read-only requests."""
     failing: dict[bytes, str] = msgspec.field(default_factory=dict)
     """By request: the error of the other agent's last attempt."""
 
@@ -161,7 +165,7 @@ class _Caller(msgspec.Struct):
 
     @property
     def waits_for_turns(self) -> list[Wait]:
-        """A read waits for no turn, and so closes no circle."""
+        """The waits that can deadlock. A read does not queue behind a turn, so it cannot."""
         return [wait for wait, _ in self.waits.values() if wait.request not in self.reads]
 
     def entry(self, name: str, request: bytes) -> FinishedStep:
@@ -178,9 +182,10 @@ class CallRunner:
 
     Args:
         clock: The participant's clock.
-        send: Gives messages to the machine, and has the log written. It is never called within a step of the machine.
-        in_handler: Whether the running code is a handler itself, and no task that a handler has started.
-        cancelling: Carries out orders to cancel.
+        send: Passes messages to the protocol state machine and triggers a log write. Never called re-entrantly from
+            that machine.
+        in_handler: Whether the running code is the handler itself rather than one of its child tasks.
+        cancelling: Executes cancellation requests.
     """
 
     def __init__(
@@ -196,15 +201,15 @@ class CallRunner:
         self.streams: Streamer | None = None
         self.commit: Callable[[Context], Awaitable[None]]
         self.may_send: Callable[[AgentHost], bool]
-        """The scheduler sets both."""
+        """This and `commit` are set by the scheduler."""
         self._clock = clock
         self._send = send
         self._in_handler = in_handler
         self._callers: dict[str, _Caller] = {}
         self._sleeps: dict[Context, dict[asyncio.Future[None], int]] = {}
-        """Each with the instant of its end."""
+        """The pending sleeps of each context, with their deadlines."""
         self._circles: dict[str, tuple[int, str]] = {}
-        """Agent whose call has closed a circle -> when, and the circle."""
+        """Agent whose call completed a deadlock cycle -> detection time and a description of the cycle."""
         self._probe_pause_max: int = getattr(clock, "probe_pause_ns_max", PROBE_PAUSE_NS_MAX)
         self._asleep_min = self._probe_pause_max * (_CALL_NS // PROBE_PAUSE_NS_MAX)
         self.closed = False
@@ -212,6 +217,7 @@ class CallRunner:
     # --- from turns ---------------------------------------------------------------------------------------------------
 
     def call(self, context: Context, target: AgentId, message: object, settings: CallSettings) -> Awaitable[Any]:
+        """Start a call, or rejoin the one that an earlier run made. Returns an awaitable for the reply."""
         host = cast("AgentHost", context.host)
         if settings.answer is not None:
             schema_of(settings.answer)
@@ -219,23 +225,25 @@ class CallRunner:
         caller = self._callers.get(host.id)
         if caller is None:
             caller = self._callers[host.id] = _Caller(host, top_of(context), Prober(host))
-        if (places := caller.places.get(context)) is None:
-            places = caller.places[context] = Places(host, context.turn_id, context.within)
+        if (positions := caller.places.get(context)) is None:
+            positions = caller.places[context] = Places(host, context.turn_id, context.within)
         caller.count += 1
         if caller.count > CALLS_PER_TURN_MAX:
             raise LimitExceeded(f"agent {host.id}: more than {CALLS_PER_TURN_MAX} calls in one turn")
         request = Request(target, name, intent_digest(host.registry.spellings(name, version, body)[0]))
-        placed, lane = self._in_handler(), context.current_lane().name
-        identity, first = self._made_before(host, places, request, settings.diverged, lane, placed=placed), None
-        if identity is None:
-            identity = places.new(request, placed=placed)
-            first = partial(self._ask, caller, request.intent, lane, context.within, placed=placed)
+        placed = self._in_handler()
+        lane = context.current_lane().name
+        request_id = self._made_before(host, positions, request, settings.diverged, lane, placed=placed)
+        send_request = None
+        if request_id is None:
+            request_id = positions.new(request, placed=placed)
+            send_request = partial(self._ask, caller, request.intent, lane, context.within, placed=placed)
         envelope = Envelope(
-            identity,
+            request_id,
             host.id,
             target,
             name,
-            -version,
+            -version,  # a negative version marks a request that expects a reply
             body,
             context.taken_in,
             0,
@@ -246,38 +254,45 @@ class CallRunner:
             context.carried,
         )
         run = run_of(context)
-        begun = run.begin_other((CALL, "", 0, identity))
-        begun.request, begun.sent = envelope, first is None
-        begun.limited = settings.timeout_ns is not None and settings.timeout_ns < _CALL_NS
-        return run.through(begun, partial(self._answer, caller, context, begun, first, type(message), settings))
+        operation = run.begin_other((CALL, "", 0, request_id))
+        operation.request = envelope
+        operation.sent = send_request is None
+        operation.limited = settings.timeout_ns is not None and settings.timeout_ns < _CALL_NS
+        return run.through(
+            operation, partial(self._answer, caller, context, operation, send_request, type(message), settings)
+        )
 
     def now(self, context: Context) -> int:
+        """Return the wall-clock time, or the recorded time during replay."""
         lane = context.current_lane()
         return run_of(context).time(("now", lane.name, lane.count("now"), b""), self.time_of_day())
 
     def sleep(self, context: Context, ns: int) -> Awaitable[None]:
-        run, lane = run_of(context), context.current_lane()
-        begun = run.begin_other(("sleep", lane.name, lane.count("sleep"), b""))
+        """Sleep durably: the deadline is recorded, so a rerun sleeps only for the remaining time."""
+        run = run_of(context)
+        lane = context.current_lane()
+        operation = run.begin_other(("sleep", lane.name, lane.count("sleep"), b""))
 
-        async def until_its_end() -> None:
-            if begun.of in run.trail.ahead:
-                return  # it has ended before, whatever the clock here says
-            end = run.time(begun.of, self.time_of_day() + ns)
+        async def until_deadline() -> None:
+            if operation.of in run.trail.ahead:
+                return  # it finished in an earlier run, regardless of this host's clock
+            deadline = run.time(operation.of, self.time_of_day() + ns)
             await run.keep(durable=True)
             future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            left = min(ns, max(0, end - self.time_of_day()))
-            timer = self._later(left, lambda: None if future.done() else future.set_result(None))
+            remaining_ns = min(ns, max(0, deadline - self.time_of_day()))
+            timer = self._later(remaining_ns, lambda: None if future.done() else future.set_result(None))
             sleeps = self._sleeps.setdefault(context, {})
-            sleeps[future] = self._clock.now() + left
+            sleeps[future] = self._clock.now() + remaining_ns
             try:
                 await future
             finally:
                 del sleeps[future]
                 timer.cancel()
 
-        return run.through(begun, until_its_end)
+        return run.through(operation, until_deadline)
 
     def interrupt(self, context: Context) -> None:
+        """Deliver a cancellation to the handler, and forward it to the agents that it is calling."""
         host = cast("AgentHost", context.host)
         self._cancelling.interrupt(context)
         self._cancel_calls(host, host.journals.get(context.turn_id, {}).values())
@@ -285,7 +300,10 @@ class CallRunner:
     def _cancel_calls(self, host: AgentHost, entries: Iterable[FinishedStep]) -> None:
         requests: dict[str, list[tuple[bytes, int]]] = {}
         for entry in entries:
-            if entry.kind == CALL and (note := decode_note(entry.result)).answer is None and not note.read:
+            if entry.kind != CALL:
+                continue
+            note = decode_note(entry.result)
+            if note.answer is None and not note.read:
                 requests.setdefault(note.target, []).append((entry.key, 0))
         if requests and not self.closed:
             self._write(host, None, [signal(host.id, target, CANCEL_TYPE, ids) for target, ids in requests.items()])
@@ -294,31 +312,33 @@ class CallRunner:
         return self._clock.now()
 
     def time_of_day(self) -> int:
-        """Nanoseconds since 1970. A clock that a test moves has a time of day of its own."""
+        """Return nanoseconds since 1970. A test clock supplies its own wall time."""
         return cast("int", getattr(self._clock, "wall", self.around.wall)())
 
     def _stamp(self) -> int:
-        """When a call begins. The newest call of a circle fails, so calls need an order while a test's clock stands still."""
+        """Timestamp a call. The newest call in a cycle fails, so stamps must increase even on a frozen test clock."""
         return cast("int", getattr(self._clock, "stamp", self.time_of_day)())
 
     @staticmethod
     def _made_before(
-        host: AgentHost, places: Places, request: Request, diverged: str, lane: str, *, placed: bool
+        host: AgentHost, positions: Places, request: Request, diverged: str, lane: str, *, placed: bool
     ) -> bytes | None:
         """The id of the request if an earlier attempt has sent it."""
-        identity = places.same(request, lane)
-        if identity is None and placed and diverged != "anew":
-            identity = places.in_place(request.name)
-            if identity is not None and diverged == "refuse":
-                raise _diverged(host.id, request, places.unclaimed[identity])
-        if identity is not None:
-            del places.unclaimed[identity]
-        return identity
+        request_id = positions.same(request, lane)
+        if request_id is None and placed and diverged != "anew":
+            request_id = positions.in_place(request.name)
+            if request_id is not None and diverged == "refuse":
+                raise _diverged(host.id, request, positions.unclaimed[request_id])
+        if request_id is not None:
+            del positions.unclaimed[request_id]
+        return request_id
 
     def _ask(
         self, caller: _Caller, intent: bytes, lane: str, within: str, request: Envelope, *, placed: bool, read: bool
     ) -> None:
-        host, data = caller.host, encode(request)
+        """Journal a new request and send it. Read-only requests are sent by `_wait` instead."""
+        host = caller.host
+        data = encode(request)
         if len(data) > MESSAGE_BYTES_MAX:
             raise too_long(request.type, len(data))
         if request.target == host.id and not read:
@@ -335,48 +355,52 @@ class CallRunner:
         self,
         caller: _Caller,
         context: Context,
-        begun: Begun,
-        first: Callable[..., None] | None,
+        operation: Begun,
+        send_request: Callable[..., None] | None,
         request: type,
         settings: CallSettings,
     ) -> Any:  # noqa: ANN401 - the other handler's own type
+        """Send the request if it is new, then return its reply or raise its error."""
         if context.closed or self.closed:
             raise asyncio.CancelledError
-        envelope = begun.request
+        envelope = operation.request
         assert envelope is not None, "it is a call"
-        run, identity, name = run_of(context), envelope.id, envelope.type
-        if first is not None:
+        run = run_of(context)
+        request_id = envelope.id
+        name = envelope.type
+        if send_request is not None:
             read = self.around.is_read(envelope, request) or _read_key(envelope) in run.trail.reads
             if not read:
+                # The callee may act on the request, so everything that led to it must be durable first.
                 await run.keep(durable=True)
                 await run.record_beginning()
-            if context.cancelled and run.holds(begun):
-                await run.hold(begun)
-            first(envelope, read=read)
-        if run.trail.reads and (before := run.trail.reads.get(_read_key(envelope))):
-            self._note(caller, name, identity, answer=decode_answer(before))
-        if not context.cancelled and run.holds(begun):
-            # The request is sent all the same: the other agent may have begun on it before a rollback, and may tidy up.
-            self._cancel_calls(caller.host, [caller.entry(name, identity)])
-            await run.hold(begun)
-        run.last_call = identity
-        # After a rollback, the next agent of an undo may go back although it could not before.
-        if (recorded := run.error_of(begun)) is not None and name != MOVE_TYPE:
-            begun.error = recorded
+            if context.cancelled and run.holds(operation):
+                await run.hold(operation)
+            send_request(envelope, read=read)
+        if run.trail.reads and (recorded_reply := run.trail.reads.get(_read_key(envelope))):
+            self._note(caller, name, request_id, answer=decode_answer(recorded_reply))
+        if not context.cancelled and run.holds(operation):
+            # The request is still sent: the callee may have started on it before a rollback, and may need to clean up.
+            self._cancel_calls(caller.host, [caller.entry(name, request_id)])
+            await run.hold(operation)
+        run.last_call = request_id
+        # Errors of undo requests are not replayed: after a rollback the callee may be able to undo after all.
+        if (recorded := run.error_of(operation)) is not None and name != MOVE_TYPE:
+            operation.error = recorded
             raise decode_error(recorded)
-        note = decode_note(caller.entry(name, identity).result)
+        note = decode_note(caller.entry(name, request_id).result)
         if not note.error and note.answer is None:
             if not note.since:
-                note = self._note(caller, name, identity, since=self._stamp())
+                note = self._note(caller, name, request_id, since=self._stamp())
             insists = caller.host.beginning and caller.context.attempt > 1
-            wait = Wait(note.since, identity, caller.host.id, note.target, name, insists)
+            wait = Wait(note.since, request_id, caller.host.id, note.target, name, insists)
             if note.read:
-                caller.reads[identity] = envelope
+                caller.reads[request_id] = envelope
             limit = settings.timeout_ns
-            if limit is not None and run.was_answered(begun):
+            if limit is not None and run.was_answered(operation):
                 limit = max(limit, _CALL_NS)  # after a rollback the other agent may take longer
             await self._wait(caller, wait, limit)
-            note = decode_note(caller.entry(name, identity).result)
+            note = decode_note(caller.entry(name, request_id).result)
         if not note.error:
             assert note.answer is not None, "a wait ends with an answer or an error"
             if note.answer.read:
@@ -387,11 +411,13 @@ class CallRunner:
                 run.heard(note.answer.value or note.answer.error)
                 module = type(caller.host.agent).__module__
                 return value_of(note.answer, note.target, wanted=settings.answer, request=request, module=module)
-            sentence = failure_sentence(note.target, identity, note.answer.reason, read=note.answer.read)
-            failed = CallCancelled if note.answer.reason == CANCELLED else CallFailed
-            note = self._note(caller, name, identity, error=failed.__name__, sentence=sentence, entries=caller.entries)
+            description = failure_sentence(note.target, request_id, note.answer.reason, read=note.answer.read)
+            error_type = CallCancelled if note.answer.reason == CANCELLED else CallFailed
+            note = self._note(
+                caller, name, request_id, error=error_type.__name__, sentence=description, entries=caller.entries
+            )
         error = _ERRORS[note.error](note.sentence)
-        caller.raised.append((error, name, identity))
+        caller.raised.append((error, name, request_id))
         raise error
 
     async def _wait(self, caller: _Caller, wait: Wait, timeout_ns: int | None) -> None:
@@ -399,10 +425,10 @@ class CallRunner:
         caller.waits[wait.request] = wait, future
         timer = None
         if timeout_ns is not None:
-            left = max(0, timeout_ns - max(0, self.time_of_day() - wait.since))
-            sentence = f"{wait.target} has not answered {wait.name} within {timeout_ns / 1e9:g} s"
-            timer = self._later(left, partial(self._fail, caller, wait, CallTimeout, sentence))
-            caller.deadlines[wait.request] = self._clock.now() + left
+            remaining_ns = max(0, timeout_ns - max(0, self.time_of_day() - wait.since))
+            description = f"{wait.target} has not answered {wait.name} within {timeout_ns / 1e9:g} s"
+            timer = self._later(remaining_ns, partial(self._fail, caller, wait, CallTimeout, description))
+            caller.deadlines[wait.request] = self._clock.now() + remaining_ns
         caller.probed = 0
         if caller.probe_timer is None:
             self._probe_after(caller, PROBE_FIRST_NS)
@@ -419,36 +445,40 @@ class CallRunner:
         if caller.context.closed or self.closed:
             raise asyncio.CancelledError
 
-    def _fail(self, caller: _Caller, wait: Wait, error: type[Exception], sentence: str) -> None:
+    def _fail(self, caller: _Caller, wait: Wait, error: type[Exception], description: str) -> None:
         if wait.request in caller.waits and not self.closed:
             if error is CallTimeout and wait.request in caller.failing:
-                sentence += f"; its last attempt has failed with {caller.failing[wait.request]}"
-            self._note(caller, wait.name, wait.request, error=error.__name__, sentence=sentence, entries=caller.entries)
+                description += f"; its last attempt has failed with {caller.failing[wait.request]}"
+            self._note(
+                caller, wait.name, wait.request, error=error.__name__, sentence=description, entries=caller.entries
+            )
             caller.wake(wait.request)
 
     def attempt_failed(self, host: AgentHost, error: BaseException) -> None:
-        """A handler has raised. If the error of a call is the cause, the next attempt looks for answers again."""
+        """If a call's error failed the attempt, clear it so that the next attempt waits for the reply again."""
         caller = self._callers.get(host.id)
         if caller is None or not caller.raised:
             return
-        causes = {id(each) for each in _causes(error, _CAUSES_MAX)}
-        ending = next((index for index, each in enumerate(caller.raised) if id(each[0]) in causes), None)
-        # Errors after it belong to calls beside it, as in a `gather`.
-        for _, name, identity in () if ending is None else caller.raised[ending:]:
-            # A handler that has made up for the error, with a refund for instance, must not succeed later.
-            if caller.entries <= (note := decode_note(caller.entry(name, identity).result)).entries:
-                # Nobody tries a read again that has failed, except its caller.
-                again = (
-                    {"answer": None, "read": True} if note.answer and note.answer.read and not note.answer.value else {}
-                )
-                self._note(caller, name, identity, entries=0, error="", sentence="", since=0, **again)
+        causes = {id(cause) for cause in _causes(error, _CAUSES_MAX)}
+        first_fatal = next((index for index, raised in enumerate(caller.raised) if id(raised[0]) in causes), None)
+        if first_fatal is None:
+            return
+        # Later errors belong to concurrent calls, as in a `gather`.
+        for _, name, request_id in caller.raised[first_fatal:]:
+            note = decode_note(caller.entry(name, request_id).result)
+            # A handler that has since compensated for the error, say with a refund, must not succeed later.
+            if caller.entries <= note.entries:
+                # The callee does not retry a failed read, so the caller has to request it again.
+                read_failed = note.answer and note.answer.read and not note.answer.value
+                reread = {"answer": None, "read": True} if read_failed else {}
+                self._note(caller, name, request_id, entries=0, error="", sentence="", since=0, **reread)
 
     def turn_over(self, context: Context, *, done: bool) -> None:
-        """End the waits of a turn. `done`: its message is not handled again."""
+        """Cancel a turn's pending calls and sleeps. `done` means that its message will not be handled again."""
         for sleep in self._sleeps.pop(context, ()):
             sleep.cancel()
         caller = self._callers.get(context.self_id)
-        places = None if caller is None else caller.places.pop(context, None)
+        positions = None if caller is None else caller.places.pop(context, None)
         if caller is None or caller.context is not context:
             return
         del self._callers[context.self_id]
@@ -457,12 +487,15 @@ class CallRunner:
         for _, future in caller.waits.values():
             future.cancel()
         caller.waits.clear()
-        if done and places is not None and places.unclaimed:
-            left = next(iter(places.unclaimed.values()))
+        if done and positions is not None and positions.unclaimed:
+            unmatched = next(iter(positions.unclaimed.values()))
             log.warning(
                 "agent %s: an earlier attempt has made %d calls that the last one has not, such as %s to %s",
-                context.self_id, len(places.unclaimed), left.name, left.target,
-            )  # fmt: skip
+                context.self_id,
+                len(positions.unclaimed),
+                unmatched.name,
+                unmatched.target,
+            )
 
     @property
     def turns_waiting(self) -> int:
@@ -470,46 +503,46 @@ class CallRunner:
         return len(self.agents_waiting())
 
     def agents_waiting(self) -> set[str]:
-        """The agents of these turns."""
-        waiting = [each.context for each in self._callers.values() if each.waits]
+        """Return the agents whose turn waits only for replies or sleeps."""
+        waiting = [caller.context for caller in self._callers.values() if caller.waits]
         waiting += (context for context, sleeps in self._sleeps.items() if sleeps and not context.within)
-        return {each.self_id for each in waiting if each.calls and not each.calls.running and not is_busy(each)}
+        return {turn.self_id for turn in waiting if turn.calls and not turn.calls.running and not is_busy(turn)}
 
     def waits_of(self, agent: str) -> list[Wait]:
-        """The calls for whose answers an agent's turn waits."""
+        """Return the pending calls of an agent's turn."""
         return [wait for wait, _ in self._callers[agent].waits.values()] if agent in self._callers else []
 
     def callees(self, agent: str) -> list[str]:
-        """The agents for whose answers an agent's turn waits."""
+        """Return the agents that an agent's turn is waiting for."""
         return [wait.target for wait in self.waits_of(agent)]
 
     def sleeps(self, agent: str) -> bool:
         """Whether an agent's turn is in ``ctx.sleep``."""
-        return any(each and context.self_id == agent for context, each in self._sleeps.items())
+        return any(pending and context.self_id == agent for context, pending in self._sleeps.items())
 
     def will_time_out(self, agent: str) -> bool:
         """Whether an agent's turn sleeps, or waits for a call with a timeout."""
         return self.sleeps(agent) or (agent in self._callers and bool(self._callers[agent].deadlines))
 
     def ends_of_sleeps(self, context: Context) -> list[int]:
-        """The instants for which a handler, or the function of a step, waits in ``ctx.sleep``."""
+        """Return the deadlines of a context's pending ``ctx.sleep`` calls."""
         return [end for future, end in self._sleeps.get(context, {}).items() if not future.done()]
 
     def ends_of_calls(self, agent: str) -> list[int] | None:
-        """The instants at which a turn has to look after its calls. None: all the time, so it cannot be put away."""
+        """Return when a suspended turn must wake to service its calls, or None if it cannot be suspended."""
         caller = self._callers.get(agent)
         if caller is None or not caller.waits:
             return []
         if caller.reads or caller.probed < _PROBES_BEFORE_SLEEP:
             return None
-        # A crash may have lost its probes, and nobody else finds a circle that this call has closed.
+        # Wake eventually to probe again: a crash may have lost the probes, and only the newest caller finds a cycle.
         waited = self.time_of_day() - max(wait.since for wait in caller.waits_for_turns)
         return [*caller.deadlines.values(), self._clock.now() + max(self._asleep_min, waited)]
 
     # --- from other agents --------------------------------------------------------------------------------------------
 
     def take(self, host: AgentHost, count: int) -> int:
-        """Take so many answers and probes out of a mailbox, and return their bytes. The machine may be within a step."""
+        """Consume `count` signals from a mailbox and return their size. May be called from within the state machine."""
         if host.stored is not None and host.stored.waits is not None:
             return 0  # the journal to which they belong is still in the store
         signals = call_journal.pop_signals(host, count)
@@ -538,7 +571,7 @@ class CallRunner:
             self._later(0, partial(self._probed, caller, decode_probe(message.body)))
 
     def to_retry(self, request: Envelope, reason: str) -> None:
-        """An attempt at a message has failed. If its caller's time runs out, `CallTimeout` names the reason."""
+        """Report a failed attempt to the caller, so that a later `CallTimeout` can name the cause."""
         if not request.is_call:
             return
         reason = one_line(reason, REASON_CHARS_MAX)
@@ -560,7 +593,7 @@ class CallRunner:
                 self.tell(host.id, request.target, READ_TYPE, request)
 
     def given_up(self, host: AgentHost, letter: DeadLettered) -> None:
-        """A request has just become a dead letter. Its caller is told in the same moment."""
+        """Notify the caller that its request has become a dead letter."""
         request = letter.message
         if request.source == OUTSIDE:
             self.around.ended(request.id)
@@ -568,77 +601,81 @@ class CallRunner:
         answer = Answer(request.id, request.type, reason=one_line(letter.reason, REASON_CHARS_MAX))
         self._write(host, None, [signal(host.id, request.source, ANSWER_TYPE, answer)])
 
-    # --- circles ------------------------------------------------------------------------------------------------------
+    # --- deadlocks ----------------------------------------------------------------------------------------------------
 
     def look_for_circles(self) -> None:
         """Have all waiting turns send probes soon."""
         for caller in self._callers.values():
             self._later(0, partial(self._probe, caller))
 
-    def _probe_after(self, caller: _Caller, pause_ns: int) -> None:
+    def _probe_after(self, caller: _Caller, delay_ns: int) -> None:
         def due() -> None:
             caller.probe_timer = None
             if caller.waits and not self.closed:
-                self._probe_after(caller, min(2 * pause_ns, self._probe_pause_max))
+                self._probe_after(caller, min(2 * delay_ns, self._probe_pause_max))
                 self._probe(caller)
-                there = all(self.around.is_there(wait.target) for wait in caller.waits_for_turns)
-                caller.probed = caller.probed + 1 if there else 0
+                all_reachable = all(self.around.is_there(wait.target) for wait in caller.waits_for_turns)
+                caller.probed = caller.probed + 1 if all_reachable else 0
 
-        caller.probe_timer = self._later(pause_ns, due)
+        caller.probe_timer = self._later(delay_ns, due)
 
     def _probe(self, caller: _Caller) -> None:
-        self._ask_for_reads(caller.host, [each for each in caller.reads.values() if each.id in caller.waits])
+        self._ask_for_reads(caller.host, [read for read in caller.reads.values() if read.id in caller.waits])
         waits = oldest_by_target(caller.waits_for_turns)
         self._send_probes(caller.host, [Probe(self.around.wall(), (wait,)) for wait in waits])
 
     def _probed(self, caller: _Caller, probe: Probe) -> None:
-        first, agent = probe.path[0], caller.host.id
+        """Forward another agent's probe, or break the deadlock if this agent's own probe has returned."""
+        first = probe.path[0]
+        agent = caller.host.id
         if first.caller != agent:
             self._send_probes(caller.host, caller.prober.pass_on(probe, caller.waits_for_turns))
         elif first.request in caller.waits and caller.waits[first.request][0] == first:
             if not caller.prober.holds_up(probe):
                 return
-            circle = shown_circle(probe.path)
-            log.warning("agents wait for each other, so the call of %s fails: %s", agent, circle)
-            self._circles[agent] = self._clock.now(), circle
+            cycle = shown_circle(probe.path)
+            log.warning("agents wait for each other, so the call of %s fails: %s", agent, cycle)
+            self._circles[agent] = self._clock.now(), cycle
             for wait in [wait for wait in caller.waits_for_turns if wait.target == first.target]:
-                self._fail(caller, wait, CallDeadlock, circle)
+                self._fail(caller, wait, CallDeadlock, cycle)
 
     def _probed_away(self, host: AgentHost, turn: SleepingTurn, probe: Probe) -> None:
-        """A turn that is put away passes a probe on without running. It runs again if it cannot, or has to break the circle."""
+        """Forward a probe for a suspended turn. Resume the turn if that is impossible, or it must break the cycle."""
         waits = [Wait(since, request, host.id, target, name) for since, request, target, name in turn.calls]
-        passes = all(self.may_send(host) and self.around.is_there(wait.target) for wait in waits)
-        if probe.path[0].caller == host.id or not passes:
+        can_forward = all(self.may_send(host) and self.around.is_there(wait.target) for wait in waits)
+        if probe.path[0].caller == host.id or not can_forward:
             host.away = None
         elif all(wait.caller != host.id for wait in probe.path):
-            # Its own probes may have been lost at the agent that asks now, and it sends no more of them by itself.
+            # Its own probes may have been lost at the agent that is probing now, and a suspended turn does not resend.
             newer = (wait for wait in oldest_by_target(waits) if wait.rank > probe.path[0].rank)
             probes = [*Prober(host).pass_on(probe, waits), *(Probe(self.around.wall(), (wait,)) for wait in newer)]
             self._later(0, lambda: self._send_probes(host, probes) if self.may_send(host) else None)
 
     def _send_probes(self, host: AgentHost, probes: list[Probe]) -> None:
-        # Probes for an agent that is away would pile up.
-        there = [probe for probe in probes if self.around.is_there(probe.path[-1].target)]
-        if there and not self.closed:
-            # These probes may make the caller of a move give up. So it is settled first that this agent does not follow.
-            for move in dict.fromkeys(x for probe in there for x in probe.path[-2:-1] if x.name == MOVE_TYPE):
+        # Probes for an agent that is unavailable would pile up.
+        routable = [probe for probe in probes if self.around.is_there(probe.path[-1].target)]
+        if routable and not self.closed:
+            # These probes may make the sender of an undo request give up, so first cancel that request here.
+            for move in dict.fromkeys(
+                wait for probe in routable for wait in probe.path[-2:-1] if wait.name == MOVE_TYPE
+            ):
                 self._write(host, new_mark(move.request, 0, move.caller), [])
                 host.touch()
-            self._write(host, None, [signal(host.id, probe.path[-1].target, PROBE_TYPE, probe) for probe in there])
+            self._write(host, None, [signal(host.id, probe.path[-1].target, PROBE_TYPE, probe) for probe in routable])
 
     def alerts(self) -> list[Alert]:
-        """A source for `AlertCollector`. A circle is broken at once, so it is named for a while after that."""
+        """Return deadlock alerts. A deadlock is broken immediately, so its alert lingers for `DEADLOCK_ALERT_NS`."""
         oldest = self._clock.now() - DEADLOCK_ALERT_NS
-        self._circles = {agent: found for agent, found in self._circles.items() if found[0] > oldest}
-        return [Alert(kind=DEADLOCK, agent=agent, detail=circle) for agent, (_, circle) in self._circles.items()]
+        self._circles = {agent: deadlock for agent, deadlock in self._circles.items() if deadlock[0] > oldest}
+        return [Alert(kind=DEADLOCK, agent=agent, detail=cycle) for agent, (_, cycle) in self._circles.items()]
 
-    # --- inside -------------------------------------------------------------------------------------------------------
+    # --- internals ----------------------------------------------------------------------------------------------------
 
-    def _later(self, pause_ns: int, callback: Callable[[], None]) -> Cancellable:
-        return self._clock.call_at(self._clock.now() + pause_ns, callback)
+    def _later(self, delay_ns: int, callback: Callable[[], None]) -> Cancellable:
+        return self._clock.call_at(self._clock.now() + delay_ns, callback)
 
-    def _note(self, caller: _Caller, name: str, identity: bytes, **changes: object) -> CallNote:
-        entry = noted(caller.entry(name, identity), **changes)
+    def _note(self, caller: _Caller, name: str, request_id: bytes, **changes: object) -> CallNote:
+        entry = noted(caller.entry(name, request_id), **changes)
         self._write(caller.host, entry, [])
         return decode_note(entry.result)
 
@@ -650,20 +687,21 @@ class CallRunner:
 
 
 def _read_key(request: Envelope) -> bytes:
-    """After a rollback a turn may rightly read something else at the same place."""
+    """The history key of a read. It covers the content, since after a rollback the same id may read something else."""
     return request.id + intent_digest(request.target.encode() + b"\0" + request.body)
 
 
 def _diverged(agent: str, now: Request, before: Request) -> LocalProtocolError:
-    what = f"another {now.name}" if now.target == before.target else f"{now.name} to {before.target}"
+    earlier = f"another {now.name}" if now.target == before.target else f"{now.name} to {before.target}"
     return LocalProtocolError(
-        f"agent {agent}: the call of {now.target} has diverged: an earlier attempt has sent {what} at this place. "
-        'Make what varies in a step; or say diverged="replay" to take that answer, or diverged="anew" to ask again'
+        f"agent {agent}: the call of {now.target} has diverged: an earlier attempt sent {earlier} at this position. "
+        'Compute varying values in a step, or pass diverged="replay" to use the earlier reply, or diverged="anew" to '
+        "call again"
     )
 
 
 def _causes(error: BaseException | None, depth: int) -> Iterator[BaseException]:
     if error is not None and depth:
         yield error
-        for each in (error.__cause__, *(error.exceptions if isinstance(error, BaseExceptionGroup) else ())):
-            yield from _causes(each, depth - 1)
+        for cause in (error.__cause__, *(error.exceptions if isinstance(error, BaseExceptionGroup) else ())):
+            yield from _causes(cause, depth - 1)

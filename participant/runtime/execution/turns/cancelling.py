@@ -1,8 +1,9 @@
-"""Carries out orders to cancel (`participant.agents.hosting.cancelling`).
+"""Ends messages that were cancelled, or rejected by their handler.
 
-A marked message leaves its mailbox at once if no turn has done anything for it. Otherwise its handler gets the
-cancellation (`participant.runtime.execution.replay.cancellation`). To the log of turns, a cancelled message is a turn that has
-changed nothing, and has sent only the answer to its caller. So is a message that its handler has rejected.
+A cancellation request *marks* a message (`participant.agents.hosting.cancelling`). A marked message is dropped
+immediately if no turn has done anything for it. Otherwise its handler receives the cancellation, so that it can clean
+up (`participant.runtime.execution.replay.cancellation`). The turn log records a cancelled or rejected message as a turn
+that changed nothing, and sent only the reply to its caller.
 """
 
 from __future__ import annotations
@@ -42,9 +43,9 @@ class Cancelling:
     """The cancelled messages of one participant.
 
     Args:
-        steps: None: there is no effect ledger.
+        steps: The step runner, or None if there is no effect ledger.
         threads: Runs blocking handlers.
-        ended: Learns of a message that has left its mailbox, and of its size.
+        ended: Called with each message that was removed from its mailbox, and its size.
     """
 
     def __init__(
@@ -58,16 +59,16 @@ class Cancelling:
         self.count = self.rejected = 0
 
     def ordered(self, host: AgentHost) -> None:
-        """An agent has taken an order. The machine may be within a step, so nothing is sent here."""
+        """Handle a cancellation request. This may run inside the state machine, so it must not send anything."""
         self.marked[host] = None
         if host.turn is not None and is_due(host, host.turn.envelope):
             self._cancel(host.turn)
 
     def begins(self, turn: Turn) -> None:
-        """A turn is about to start, has got its task, or follows a commit.
+        """Apply a pending cancellation to a turn that is starting, has just got its task, or follows a commit.
 
         Raises:
-            asyncio.CancelledError: Its message is marked, and its handler has no wait at which it could learn that.
+            asyncio.CancelledError: The message is marked, and its handler is synchronous.
         """
         if is_due(cast("AgentHost", turn.context.host), turn.envelope):
             self._cancel(turn)
@@ -79,17 +80,19 @@ class Cancelling:
         run = run_of(turn.context)
         if turn.task is not None:
             run.order.add_task(turn.task)
-            # The trail may go on behind a question that is open again, and nobody is going to answer that.
+            # The replay history may continue after a question that is open again, and will never be answered.
             run.order.insists &= not cast("AgentHost", turn.context.host).questions
         run.cancel()
 
     def interrupt(self, context: Context) -> None:
         """Raise `asyncio.CancelledError` in a handler, and withdraw its questions."""
-        host, run = cast("AgentHost", context.host), run_of(context)
-        # If an earlier run has tidied up, the open questions may be of that. The others end with the waits for them.
+        host = cast("AgentHost", context.host)
+        run = run_of(context)
+        # If an earlier run started its cleanup, open questions may belong to that. The others are withdrawn when their
+        # waits are cancelled.
         if run.cancellation is not None and not run.cancellation.was_seen:
             self._withdraw(host, context.turn_id)
-        assert host.turn is not None and host.turn.task is not None, "it waits"  # noqa: PT018 - no test
+        assert host.turn is not None and host.turn.task is not None, "the turn is awaiting"  # noqa: PT018 - not a test
         if not self._threads.interrupt(host, run.order.strands):
             host.turn.task.cancel()
 
@@ -98,68 +101,74 @@ class Cancelling:
             self._steps.questions.withdraw_all(host, turn, self._steps.trails.earlier(host, turn) or ())
 
     def sweep(self, host: AgentHost) -> None:
-        """Drop the marked messages that wait, or let them go on if their handlers may want to tidy up."""
+        """Drop the marked messages in a mailbox, and unblock those whose handlers may need to clean up."""
         if host.stored is not None or host.beginning or host.lacks_code:
-            return  # they are looked at when their turn comes
+            return  # they are checked when they reach the head of the mailbox
         running = None if host.turn is None else host.turn.envelope.id
         if running is None and host.mailbox and mark_of(host, host.mailbox[0][0]):
-            host.parked, host.wait_until = None, 0
-        marked = [each for each in host.unhandled() if each[0].id != running and mark_of(host, each[0])]
+            host.parked = None
+            host.wait_until = 0
+        marked = [queued for queued in host.unhandled() if queued[0].id != running and mark_of(host, queued[0])]
         host.retries.end_pauses_of({message.id for message, _ in marked})
         if host.undo is not None and not host.dead and host.mailbox and mark_of(host, host.mailbox[0][0]):
-            return  # each gets its record for undo when it comes to the head
+            return  # each message gets its undo record when it reaches the head
         failed = {message.id for message, _ in host.retries.failed()}
-        self.drop(host, [each for each in marked if each[0].id not in failed and self.has_run(host, each[0]) is False])
+        self.drop(
+            host, [queued for queued in marked if queued[0].id not in failed and self.has_run(host, queued[0]) is False]
+        )
 
     def has_run(self, host: AgentHost, message: Envelope) -> bool | None:
-        """Whether a turn has left anything of a marked message to tidy up; None: the effect ledger is still being read."""
+        """Whether a marked message has left anything to clean up. None while the effect ledger is loading."""
         turn = message.turn_id
-        asks = any(each.message_id == turn for each in host.questions.values())
+        has_question = any(question.message_id == turn for question in host.questions.values())
         has_committed = message.commits and not has_tidied_up(host, message)
-        if asks or len(host.journals[turn]) > 1 or has_committed or not is_due(host, message):
+        if has_question or len(host.journals[turn]) > 1 or has_committed or not is_due(host, message):
             return True
         if self._steps is None:
             return False
         earlier = self._steps.trails.earlier
-        if (own := earlier(host, turn)) is None:
+        if (entries := earlier(host, turn)) is None:
             return None
-        return bool(own) or any(earlier(host, later) for later in later_turns(host, message))
+        return bool(entries) or any(earlier(host, later) for later in later_turns(host, message))
 
     def drop(self, host: AgentHost, messages: list[Delivery]) -> None:
-        """End messages that are marked or left out, and that no turn runs for."""
-        gone = {message.id for message, _ in messages}
-        if first := len(gone) == 1 and bool(host.mailbox) and host.mailbox[0][0].id in gone:
+        """Remove cancelled or skipped messages that have no running turn."""
+        dropped_ids = {message.id for message, _ in messages}
+        first = len(dropped_ids) == 1 and bool(host.mailbox) and host.mailbox[0][0].id in dropped_ids
+        if first:
             host.mailbox.popleft()
-        elif gone:
-            others = [each for each in host.mailbox if each[0].id not in gone]
+        elif dropped_ids:
+            others = [queued for queued in host.mailbox if queued[0].id not in dropped_ids]
             host.mailbox.clear()
             host.mailbox.extend(others)
-            host.retries.discard(gone)
-        for each in messages:
-            self._end(host, each, tuple(host.journals.get(each[0].turn_id, {}).values()), first=first)
+            host.retries.discard(dropped_ids)
+        for delivery in messages:
+            self._end(host, delivery, tuple(host.journals.get(delivery[0].turn_id, {}).values()), first=first)
 
     def ends(self, turn: Turn, error: BaseException | None) -> bool:
-        """Undo a cancelled turn whose handler has raised this, or has returned (None).
+        """Roll back a cancelled turn whose handler raised `error`, or returned if that is None.
 
         Returns:
-            False if the turn is to end as any other: it is not cancelled, or its handler has tidied up, or has failed to.
+            False if the turn should commit or fail normally: it is not cancelled, or its cleanup finished or failed.
         """
-        context, run = turn.context, run_of(turn.context)
-        host, cancellation = cast("AgentHost", context.host), run.cancellation
+        context = turn.context
+        run = run_of(turn.context)
+        host = cast("AgentHost", context.host)
+        cancellation = run.cancellation
         if cancellation is None or (error is None and cancellation.seen):
             return False
-        parks = context.calls is not None and context.calls.parking is not None
-        # An earlier run may have begun to tidy up, while this one is parked before the first call of that.
-        tidies_up = cancellation.tidies_up or (parks and cancellation.was_seen and run.is_behind())
-        if (parks or isinstance(error, Exception)) and (tidies_up or run.has_come_further()):
+        parked = context.calls is not None and context.calls.parking is not None
+        # An earlier run may have started its cleanup, while this one is parked before the first cleanup call.
+        cleaning_up = cancellation.tidies_up or (parked and cancellation.was_seen and run.is_behind())
+        if (parked or isinstance(error, Exception)) and (cleaning_up or run.has_come_further()):
             return False
         try:
             host.state.rollback()
         except Exception:  # noqa: BLE001 - a user's restore(): `Turn.rollback` stops the agent
             return False
-        if not cancellation.seen and ((parks and cancellation.came_late) or run.cancel_earlier()):
-            # The handler has ended before the cancellation reached it. The next run gets it in place of what has parked
-            # this one, or at its last wait.
+        if not cancellation.seen and ((parked and cancellation.came_late) or run.cancel_earlier()):
+            # The handler ended before the cancellation reached it. The next run receives it instead of the event that
+            # parked this run, or at its last wait.
             turn.abandon()
             return True
         if cancellation.seen and isinstance(error, Exception):
@@ -168,9 +177,11 @@ class Cancelling:
         return True
 
     def rejects(self, turn: Turn, error: BaseException) -> bool:
-        """Undo a turn whose handler has raised `Rejected`. Returns False if the turn is to fail as any other."""
-        host, calls, rejected = cast("AgentHost", turn.context.host), turn.context.calls, rejection_in(error)
-        # An agent cannot go on without its `on_start`.
+        """Roll back a turn whose handler raised `Rejected`. Return False if it should fail normally instead."""
+        host = cast("AgentHost", turn.context.host)
+        calls = turn.context.calls
+        rejected = rejection_in(error)
+        # `on_start` cannot be rejected, since the agent cannot run without it.
         if rejected is None or host.beginning or (calls is not None and calls.parking is not None):
             return False
         try:
@@ -190,11 +201,13 @@ class Cancelling:
     def _end_turn(self, host: AgentHost, turn: Turn, rejected: Rejected | None = None) -> None:
         from participant.runtime.execution.turns import retryable
 
-        context, steps = turn.context, turn.steps_for_log()
+        context = turn.context
+        steps = turn.steps_for_log()
         if host.undo is not None:
             host.undo.closing(context)
         retry_steps = None if rejected is None else retryable.journal_for_retry(host, turn)
-        context.closed, host.turn = True, None
+        context.closed = True
+        host.turn = None
         if context.run is not None:
             self._withdraw(host, context.turn_id)
         host.end_calls(context, done=True)
@@ -217,11 +230,14 @@ class Cancelling:
         host.touch()
         if host.undone is not None:
             host.undone.turn_over(message.turn_id)
-        sends, why = [], why_left_out(message)
+        sends = []
+        skip_reason = why_left_out(message)
         if message.is_call:
-            target, to = (host.id, "") if message.source == OUTSIDE else (message.source, message.type)
+            target, request_type = (host.id, "") if message.source == OUTSIDE else (message.source, message.type)
             answer = (
-                Answer(message.id, to, reason=why or CANCELLED) if rejected is None else rejection(message, rejected)
+                Answer(message.id, request_type, reason=skip_reason or CANCELLED)
+                if rejected is None
+                else rejection(message, rejected)
             )
             # A retry would not know of steps that the handler has taken after the retry point.
             if rejected is not None and (
@@ -231,11 +247,11 @@ class Cancelling:
             sends.append(signal(host.id, target, ANSWER_TYPE, answer))
         if rejected is None:
             self.count += 1
-            log.info("agent %s: a message of type %a is %s", host.id, message.type, why or CANCELLED)
+            log.info("agent %s: a message of type %a is %s", host.id, message.type, skip_reason or CANCELLED)
         else:
             self.rejected += 1
         if host.history is not None:
-            outcome, reason = (CANCELLED, why) if rejected is None else (REJECTED, describe(rejected))
+            outcome, reason = (CANCELLED, skip_reason) if rejected is None else (REJECTED, describe(rejected))
             host.history.ended(host, message, outcome, reason, message.attempts + 1, steps)
         result = TurnResult(sends, None, (), steps=steps, past=host.past, version=host.agent.state_version)
         if host.undo is not None and first:

@@ -1,13 +1,14 @@
-"""Chooses the moment of a `Context.commit`. `participant.agents.hosting.turn` has what happens then.
+"""Decides when a mid-handler `Context.commit` takes place. `participant.agents.hosting.turn` performs it.
 
 Rules:
-    * A commit waits until the turn's other steps, questions, calls and sleeps have ended, and its tasks have come to rest.
-      So it falls at the same place in each run (P11). Tasks that ask meanwhile share one commit.
-    * A handler that has started from its top may come to the commit that began this turn. If it has done nothing by then,
-      and an earlier run has gone on from there, that commit is not made again.
-    * Any other commit that would leave a finished step behind parks the turn, since the next turn could repeat the step.
-    * While the agent is being handed over, the handler stays in its commit. So no step is cut off. A cancelled one goes on to
-      its end, since it would not run again.
+    * A commit waits until the turn's other steps, questions, calls and sleeps have finished and its tasks are idle. It
+      therefore happens at the same point in every run. Tasks that request a commit meanwhile share it.
+    * A handler that restarted after a crash may reach the commit that began this turn. If it has done nothing by then,
+      and an earlier run continued from there, the commit is skipped.
+    * Any other commit that would leave an *unmatched* step (one that an earlier run finished and this run has not
+      reached) parks the turn for an operator, since the next turn could repeat that step.
+    * During a handover the handler stays blocked in its commit, so that no step is interrupted. A cancelled handler
+      runs to completion, since it would not run again.
 """
 
 from __future__ import annotations
@@ -47,12 +48,12 @@ class Scheduler(Protocol):
         ...
 
     def holds_back(self, host: AgentHost) -> bool:
-        """Whether the agent may begin no turn now."""
+        """Whether the agent is currently barred from starting a turn."""
         ...
 
 
 class _Unsaved(Exception):
-    """The agent's workspaces are saved first. Then the turn must come to rest again."""
+    """The agent's workspaces must be saved first. The commit is then retried once the turn is idle again."""
 
     def __init__(self, saving: Awaitable[None]) -> None:
         self.saving = saving
@@ -66,9 +67,9 @@ class _Wanted:
     def __init__(self, passed: set[Position]) -> None:
         self.lanes: set[str] = set()
         self.passed = passed
-        """Steps that are left over, and hold up no commit."""
+        """Unmatched steps that were checked, and do not block the commit."""
         self.waiters: list[asyncio.Future[list[Made]]] = []
-        """Each gets the steps that are left over; none: the commit is made."""
+        """Each resolves to the unmatched steps, or to an empty list once the commit is done."""
 
 
 class Commits:
@@ -79,23 +80,27 @@ class Commits:
         self._steps = steps
         self._wanted: dict[Run, _Wanted] = {}
         self.resting: dict[asyncio.Future[None], AgentHost] = {}
-        """Handlers that have committed, and whose agents may begin no turn now."""
+        """Handlers that have committed, and are blocked because their agent may not start a turn."""
 
     async def commit(self, context: Context) -> None:
         context.check_open()
-        host, passed = cast("AgentHost", context.host), set["Position"]()
+        host = cast("AgentHost", context.host)
+        passed = set["Position"]()
         run = run_of(context)
         if context.sends:
             await run.record_beginning()
-        while (left := await self._with_files(context, run, passed)) and self._steps is not None:
+        while True:
+            unmatched = await self._with_files(context, run, passed)
+            if not unmatched or self._steps is None:
+                break
             try:
-                await self._steps.check_commit(host, context, left)
+                await self._steps.check_commit(host, context, unmatched)
             except Parking as parking:
                 run.park(parking)
                 raise
             if context.run is not run:
-                break  # another task has come through first
-            passed.update(made.position for made in left)
+                break  # another task has committed first
+            passed.update(record.position for record in unmatched)
         if self._scheduler.holds_back(host) and not context.closed and not run.cancelled:
             future: asyncio.Future[None] = run.order.loop.create_future()
             self.resting[future] = host
@@ -105,7 +110,7 @@ class Commits:
                 del self.resting[future]
 
     def go_on(self) -> None:
-        """Let the handlers go on whose agents may begin turns again, or whose turns were abandoned."""
+        """Unblock the handlers whose agents may start turns again, or whose turns were abandoned."""
         for future, host in self.resting.items():
             if not future.done() and (host.turn is None or not self._scheduler.holds_back(host)):
                 future.set_result(None)
@@ -120,37 +125,39 @@ class Commits:
     async def _at_rest(self, context: Context, run: Run, passed: set[Position]) -> list[Made]:
         run.cancel_if_over()
         run.read()
-        order = run.order
-        wanted = self._wanted.get(run) or self._wanted.setdefault(run, _Wanted(passed))
-        future: asyncio.Future[list[Made]] = order.loop.create_future()
-        wanted.waiters.append(future)
-        wanted.lanes.add(context.current_lane().name)
-        order.at_rest = partial(self._now, context, run)
+        sequencer = run.order
+        pending = self._wanted.get(run) or self._wanted.setdefault(run, _Wanted(passed))
+        future: asyncio.Future[list[Made]] = sequencer.loop.create_future()
+        pending.waiters.append(future)
+        pending.lanes.add(context.current_lane().name)
+        sequencer.at_rest = partial(self._now, context, run)
         if (task := asyncio.current_task()) is not None:
-            order.add_task(task)
-        order.changed()
+            sequencer.add_task(task)
+        sequencer.changed()
         timer = None
-        if order.calls or order.unplaced or len(order.tasks) > 1:
-            timer = order.loop.call_later(COMMIT_WAIT_TOLD_SECONDS, _tell, context, run, context=contextvars.Context())
+        if sequencer.calls or sequencer.unplaced or len(sequencer.tasks) > 1:
+            timer = sequencer.loop.call_later(
+                COMMIT_WAIT_TOLD_SECONDS, _tell, context, run, context=contextvars.Context()
+            )
         try:
             return await future
         finally:
             if timer is not None:
                 timer.cancel()
-            wanted.waiters.remove(future)
-            if not wanted.waiters and self._wanted.get(run) is wanted:
+            pending.waiters.remove(future)
+            if not pending.waiters and self._wanted.get(run) is pending:
                 del self._wanted[run]
-                order.at_rest = None
+                sequencer.at_rest = None
 
     def _now(self, context: Context, run: Run) -> None:
-        """The turn has come to rest, or is over."""
-        wanted = self._wanted.pop(run, None)
-        waiters = [] if wanted is None else [future for future in wanted.waiters if not future.done()]
-        if wanted is None or not waiters:
+        """Attempt the pending commit. Called when the turn is idle or over."""
+        pending = self._wanted.pop(run, None)
+        waiters = [] if pending is None else [future for future in pending.waiters if not future.done()]
+        if pending is None or not waiters:
             return
         try:
             run.cancel_if_over()
-            left = self._commit_unless_left(context, run, wanted)
+            unmatched = self._commit_unless_left(context, run, pending)
         except asyncio.CancelledError:
             for future in waiters:
                 future.cancel()
@@ -159,29 +166,33 @@ class Commits:
                 future.set_exception(contained(error) if isinstance(error, SystemExit) else error)
         else:
             for future in waiters:
-                future.set_result(left)
+                future.set_result(unmatched)
 
-    def _commit_unless_left(self, context: Context, run: Run, wanted: _Wanted) -> list[Made]:
+    def _commit_unless_left(self, context: Context, run: Run, pending: _Wanted) -> list[Made]:
         host = cast("AgentHost", context.host)
         assert host.turn is not None, "the context is open"
         if context.forgets:
             raise LocalProtocolError(
-                f"agent {host.id}: ctx.commit() after ctx.forget(), which ends the agent; call that after the last commit"
+                f"agent {host.id}: ctx.commit() after ctx.forget(), which ends the agent; call ctx.forget() after the "
+                "last commit"
             )
-        from_top, behind = context.committed > 0 and not run.follows, run.is_behind()
-        idle = (behind or host.turn.failed_before or context.attempt > 1) and not _has_done(host, context, run)
-        if from_top and behind and idle:
+        restarted = context.committed > 0 and not run.follows
+        behind = run.is_behind()
+        nothing_done = (behind or host.turn.failed_before or context.attempt > 1) and not _has_done(host, context, run)
+        if restarted and behind and nothing_done:
             return []
-        left = [made for made in run.left_over(after_failures=from_top) if made.position not in wanted.passed]
-        if not left or self._steps is None:
-            _warn_if_half_way(context, run, wanted.lanes)
-            commit = partial(self._scheduler.commit_so_far, host, progress=not (behind or idle))
+        unmatched = [
+            record for record in run.left_over(after_failures=restarted) if record.position not in pending.passed
+        ]
+        if not unmatched or self._steps is None:
+            _warn_if_half_way(context, run, pending.lanes)
+            commit = partial(self._scheduler.commit_so_far, host, progress=not (behind or nothing_done))
             if host.files is None:
                 commit()
             elif (saving := host.files.manager.commit_if_saved(context, commit)) is not None:
                 raise _Unsaved(saving)
             return []
-        return left
+        return unmatched
 
 
 def _has_done(host: AgentHost, context: Context, run: Run) -> bool:
@@ -190,14 +201,14 @@ def _has_done(host: AgentHost, context: Context, run: Run) -> bool:
 
 
 def _warn_if_half_way(context: Context, run: Run, committing: set[str]) -> None:
-    """Another task may be between two of its steps. To wait for it could take for ever, as it may wait for this one."""
-    steps = [made for made in run.trail.calls if made.position[0] == "step" and not made.traits.repeatable]
+    """Warn if another task is between two steps. Waiting for it could deadlock, since it may wait for this task."""
+    steps = [record for record in run.trail.calls if record.position[0] == "step" and not record.traits.repeatable]
     lanes = run.order.lanes_at_work() - committing if steps else ()
-    if made := next((made for made in steps if made.traits.lane in lanes), None):
+    if record := next((record for record in steps if record.traits.lane in lanes), None):
         warn_once(
-            f"an agent {context.self_id.partition('/')[0]} commits while another task of its turn is still at work after "
-            f"step {made.position[1]}. Unless the state says that this step was done, a crash has it done again. Commit "
-            "when the other tasks have ended"
+            f"an agent of kind {context.self_id.partition('/')[0]} commits while another task of its turn is still "
+            f"running after step {record.position[1]}. Unless the state records that this step ran, a crash repeats "
+            "it. Commit after the other tasks have finished"
         )
 
 

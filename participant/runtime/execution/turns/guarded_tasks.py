@@ -1,8 +1,8 @@
-"""Stands between asyncio and each task that a turn starts, directly or through `gather`, a task group or a library.
+"""The task factory that wraps every task a turn starts, directly or through `gather`, a task group or a library.
 
-asyncio ends the event loop when a task raises `SystemExit`, before anybody who awaits the task sees it. Only the loop's
-task factory comes early enough to prevent that. The program's own factory keeps working, and other tasks are left alone.
-The tasks of a suspect's turn run under its watch, too.
+asyncio stops the event loop when a task raises `SystemExit`, before any awaiter sees it. Only a task factory can
+prevent that. The factory also registers the task for replay, and tracks it if the turn's message is suspected of
+crashing the process. The application's own factory keeps working, and tasks outside turns are left alone.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ def agent_of(task: asyncio.Task[Any]) -> str:
 
 
 class _Installer:
-    """Stands for ``set_task_factory``, and keeps ours the outermost. Libraries for tracing set theirs at any time."""
+    """Wraps ``set_task_factory`` to keep our factory outermost. Tracing libraries set theirs at any time."""
 
     def __init__(self, real: Callable[..., None]) -> None:
         self._real = real
@@ -59,10 +59,11 @@ class _Installer:
         ours = factory if type(factory) is _Factory else _Factory(factory)
         if factory is not None and not callable(factory):
             self._real(factory)  # it raises
-        # The new one may call the one that it has found, which must not number the same task again.
+        # The new factory may chain to our previous one, which must not register the same task again.
         if self._newest is not None:
             self._newest.outermost = False
-        ours.outermost, self._newest = True, ours
+        ours.outermost = True
+        self._newest = ours
         self._real(ours)
 
 
@@ -97,7 +98,7 @@ class _Factory:
 
 
 class _Guarded(Coroutine[Any, Any, Any]):
-    """A coroutine in place of another. An ``async def`` would not pass on a cancellation that comes before its start."""
+    """A coroutine proxy. An ``async def`` wrapper would not forward a cancellation that arrives before it starts."""
 
     __slots__ = ("_inner", "_watch")
 
@@ -108,7 +109,7 @@ class _Guarded(Coroutine[Any, Any, Any]):
     def send(self, value: object) -> object:
         if self._watch is not None:
             return self._resume(self._inner.send, value)
-        # As `_resume`, without its call: a task comes here after each wait.
+        # `_resume`, inlined because this runs after every await.
         try:
             return self._inner.send(value)
         except EXITS as error:
@@ -130,9 +131,9 @@ class _Guarded(Coroutine[Any, Any, Any]):
         # Debuggers, anyio and the task's `repr` look at `cr_frame` and the like.
         return getattr(self._inner, name)
 
-    def _resume(self, how: Callable[..., object], *arguments: object) -> object:
+    def _resume(self, method: Callable[..., object], *arguments: object) -> object:
         try:
-            return how(*arguments) if self._watch is None else self._watch.run(how, *arguments)
+            return method(*arguments) if self._watch is None else self._watch.run(method, *arguments)
         except EXITS as error:
             raise contained(error) from error
         except LocalProtocolError as error:
@@ -141,11 +142,11 @@ class _Guarded(Coroutine[Any, Any, Any]):
 
 
 def _say_if_too_late(error: LocalProtocolError) -> None:
-    """Nobody awaits a task that has outlived its turn, so its error would stay unseen for as long as it is kept."""
+    """Warn about the error of a task that outlived its turn. Nothing awaits it, so the error would go unnoticed."""
     turn = TURN_CONTEXT.get()
     if isinstance(turn, Context) and turn.outlived and not IN_STEP.get():
         kind = turn.self_id.partition("/")[0]
         warn_once(
-            f"a task that a handler of an agent {kind} has started was refused after the end of its turn: "
+            f"a task started by a handler of kind {kind} was refused after the end of its turn: "
             f"{str(error).removeprefix(f'agent {turn.self_id}: ')}. Await the task in the handler"
         )

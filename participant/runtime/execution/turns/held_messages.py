@@ -1,7 +1,7 @@
 """Holds the messages that need another version of the application's code (`participant.agents.versions.policy`).
 
-A held message stays at the head of its mailbox. So it keeps its order, is part of every epoch, and moves with its agent.
-Nothing about the hold is stored: the agent's next worker decides again.
+A held message stays at the head of its mailbox. So it keeps its order, is part of every epoch, and moves with its
+agent. Nothing about the hold is stored: the agent's next worker decides again.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ log = logging.getLogger("cleancut.participant")
 
 
 class HeldMessages(Part):
-    """Checks messages before their turns while versions are mixed, and checks held ones again when the versions change."""
+    """Checks each message while code versions are mixed, and rechecks held ones when the versions change."""
 
     def __init__(self, versions: MessageVersions, scheduler: TurnScheduler, clock: Clock) -> None:
         self._versions = versions
@@ -39,7 +39,7 @@ class HeldMessages(Part):
         self._logged_types: set[str] = set()
 
     def update(self, catalogs: Sequence[CatalogStatus]) -> None:
-        """Take the cluster's catalogs from the leader."""
+        """Apply the leader's catalogs, which list the message types that each deployed version can read."""
         self._versions.update(catalogs, self._clock.now())
         self._versions_changed()
 
@@ -61,7 +61,10 @@ class HeldMessages(Part):
                     self._scheduler.look_at(host.id)
 
     def _check(self, host: AgentHost) -> Mismatch | None:
-        """Why the next message must not be handled here. Sets `AgentHost.held` unless it is to become a dead letter."""
+        """Return why the next message cannot be handled here.
+
+        Sets `AgentHost.held` unless it is to be dead-lettered.
+        """
         message = host.mailbox[0][0]
         hold = host.held
         host.held = None

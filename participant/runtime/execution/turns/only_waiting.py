@@ -1,13 +1,13 @@
-"""Tells whether a running turn may be put away, and what it waits for.
+"""Decides whether a waiting turn can be suspended: dropped from memory, and replayed when its wait ends.
 
-It may if running it again loses nothing and repeats nothing that must happen once. So all of these must hold:
+That is safe if replay loses nothing and repeats nothing that must happen only once. All of these must hold:
 
-    * Each call that it awaits is a question, a call to an agent or ``ctx.sleep``, or a step that waits for these in turn.
-    * Such a step may be repeated under any token. Another one would be in doubt afterwards.
-    * No other step of it runs, and no task or thread does work of its own.
-    * No timer of asyncio and no time limit of a step runs, since these would begin anew.
-    * No adapter has asked that it stay awake.
-    * It has come as far as its earlier runs, and none of the agent's messages is cancelled.
+    * It awaits only questions, agent calls, ``ctx.sleep``, or steps that themselves await only these.
+    * Such a step is harmless to repeat, even under a new step id. Any other would be in doubt afterwards.
+    * None of its other steps is running, and no task or thread is doing its own work.
+    * No asyncio timer or step timeout is pending, since replay would restart it.
+    * No adapter has asked to keep it awake.
+    * It is not still replaying, and none of the agent's messages is cancelled.
 """
 
 from __future__ import annotations
@@ -36,86 +36,110 @@ if TYPE_CHECKING:
 
 
 def may_be_put_away(host: AgentHost) -> bool:
-    """Whether an agent runs a turn, its kind asks for this, and it could sleep afterwards."""
+    """Whether the agent has a running turn, its class allows suspension, and it could sleep afterwards."""
     if host.turn is None or host.turn.stays_awake or not (host.on_demand and host.agent.__cleancut_sleeps__):
         return False
-    # With a `capture` of its own, nothing keeps a handler's `finally` from changing the state after its turn.
-    stays = host.whole is not None or host.beginning or host.letters or host.retries
-    return not stays and len(host.mailbox) <= SLEEPING_MESSAGES_MAX
+    # With a custom `capture`, nothing stops a handler's `finally` from changing the state after its turn.
+    must_stay_awake = host.whole is not None or host.beginning or host.letters or host.retries
+    return not must_stay_awake and len(host.mailbox) <= SLEEPING_MESSAGES_MAX
 
 
 def progress_of(host: AgentHost) -> tuple[int, ...]:
-    """It stays the same while an agent does nothing."""
+    """Return a fingerprint that changes whenever the agent makes progress."""
     if host.turn is None or host.turn.context.run is None:
         return (host.turns,)
-    orders = (run_of(each).order for each in _contexts(host.turn.context))
-    return host.turns, host.turn.began, *(count for each in orders for count in (each.begun, len(each.calls)))
+    sequencers = (run_of(context).order for context in _contexts(host.turn.context))
+    return (
+        host.turns,
+        host.turn.began,
+        *(count for sequencer in sequencers for count in (sequencer.begun, len(sequencer.calls))),
+    )
 
 
 def waits_of(host: AgentHost, steps: StepRunner | None, calls: CallRunner) -> SleepingTurn | None:
-    """What an agent's running turn waits for; None: it must go on running."""
+    """Describe what an agent's turn is waiting for, or return None if it cannot be suspended."""
     if host.turn is None or host.turn.context.run is None or not may_be_put_away(host):
         return None
     contexts = list(_contexts(host.turn.context))
-    if any(MARK in each for each in host.journals.values()) or not all(_rests(each, calls) for each in contexts):
+    if any(MARK in journal for journal in host.journals.values()):
+        return None  # a message is cancelled
+    if not all(_rests(context, calls) for context in contexts):
         return None
     if any(cast("InnerContext", inner).stays_awake for inner in contexts[1:]):
         return None
-    inside = [cast("StepCall", run_of(each).step) for each in contexts[1:]]
-    tokens = {token for each in contexts for token in run_of(each).calls.tokens}
+    enclosing_steps = [cast("StepCall", run_of(context).step) for context in contexts[1:]]
+    tokens = {token for context in contexts for token in run_of(context).calls.tokens}
     running = sorted(token for token in tokens if steps is not None and token in steps.running)
-    if len(running) != len(inside) or not all(map(may_be_cut_off, inside)):
+    if len(running) != len(enclosing_steps) or not all(map(may_be_cut_off, enclosing_steps)):
         return None
-    waits, ends = calls.waits_of(host.id), calls.ends_of_calls(host.id)
-    if ends is None or len(waits) != sum(of[0] == CALL for each in contexts for of in run_of(each).order.calls):
+    waits = calls.waits_of(host.id)
+    call_deadlines = calls.ends_of_calls(host.id)
+    if call_deadlines is None:
+        return None
+    open_calls = sum(position[0] == CALL for context in contexts for position in run_of(context).order.calls)
+    if len(waits) != open_calls:
         return None
     if steps is not None and steps.questions.has_news(host, tokens):
         return None
-    sleeps = [end for each in contexts for end in calls.ends_of_sleeps(each)]
-    deadlines = [each.deadline for each in host.questions.values() if each.deadline is not None]
+    sleeps = [end for context in contexts for end in calls.ends_of_sleeps(context)]
+    deadlines = [question.deadline for question in host.questions.values() if question.deadline is not None]
     questions = tuple(
         SleepingQuestion(
-            token=each.token,
-            question=each.question,
-            asked_at=each.asked_at,
-            schema=msgspec.json.encode(each.answer and json_schema(each.answer)),
-            at=each.at,
-            deadline=each.deadline,
+            token=question.token,
+            question=question.question,
+            asked_at=question.asked_at,
+            schema=msgspec.json.encode(question.answer and json_schema(question.answer)),
+            at=question.at,
+            deadline=question.deadline,
         )
-        for each in host.questions.values()
+        for question in host.questions.values()
     )
     return SleepingTurn(
         messages=without_bodies(host),
-        until=min((*ends, *sleeps, *deadlines), default=None),
+        until=min((*call_deadlines, *sleeps, *deadlines), default=None),
         questions=questions,
-        calls=tuple((each.since, each.request, each.target, each.name) for each in waits),
+        calls=tuple((wait.since, wait.request, wait.target, wait.name) for wait in waits),
         sleeps=bool(sleeps),
         steps=tuple(running),
     )
 
 
 def may_be_cut_off(step: StepCall) -> bool:
-    """Whether a turn may be put away while it waits inside this step."""
+    """Whether a turn may be suspended while it waits inside this step."""
     return step.harmless and step.timeout_ns is None
 
 
 def _contexts(context: Context) -> Iterator[Context]:
-    """That of a handler, and those of its steps that take steps."""
+    """Yield a handler's context, and those of its running steps that have nested steps."""
     yield context
     for inner in run_of(context).inner:
         yield from _contexts(inner)
 
 
 def _rests(context: Context, calls: CallRunner) -> bool:
-    run, steps = run_of(context), context.calls
-    order = run.order
-    if steps is None or order.trail is None or order.closed or not order.calls or run.cancellation is not None:
+    run = run_of(context)
+    steps = context.calls
+    sequencer = run.order
+    if (
+        steps is None
+        or sequencer.trail is None
+        or sequencer.closed
+        or not sequencer.calls
+        or run.cancellation is not None
+    ):
         return False
-    if order.busy or order.timers or order.stalled or order.unplaced or order.at_rest or order.trail.ahead:
+    if (
+        sequencer.busy
+        or sequencer.timers
+        or sequencer.stalled
+        or sequencer.unplaced
+        or sequencer.at_rest
+        or sequencer.trail.ahead
+    ):
         return False
-    if order.suspended:
+    if sequencer.suspended:
         return False  # it waits for the end of a drain, which wakes no sleeping turn
     waiting = steps.waiting + len(run.inner) + len(calls.ends_of_sleeps(context))
-    if waiting != sum(of[0] != CALL for of in order.calls):
+    if waiting != sum(position[0] != CALL for position in sequencer.calls):
         return False
-    return order.rests() and not order.strands.work_outside(list(order.tasks))
+    return sequencer.rests() and not sequencer.strands.work_outside(list(sequencer.tasks))

@@ -1,7 +1,7 @@
-"""Makes steps, calls and questions on the event loop for any thread below a turn (`Context.blocking`).
+"""Runs steps, calls and questions on the event loop on behalf of a turn's threads (`Context.blocking`).
 
-The call has the context variables of its thread, and so its lane. A thread may wait for days, as for a person. Meanwhile
-it does not count among the threads of its pool, or a few such threads would hold up all other turns.
+A call inherits its thread's context variables, which identify it during replay. A thread may wait for days, for example
+for a person. It is exempt from its pool's limit meanwhile, or a few such threads would block all other turns.
 """
 
 from __future__ import annotations
@@ -30,17 +30,19 @@ if TYPE_CHECKING:
     from participant.agents.context import Context
 
 _LOOK_SECONDS: Final = 1.0
-"""A waiting thread looks so often whether the loop was closed, since nobody would wake it then."""
+"""How often a waiting thread checks whether the loop has closed, in which case nothing would wake it."""
 _resizing: Final = threading.Lock()
 
 
 class OtherThreads:
+    """The bridge from any thread to the participant's event loop."""
+
     def __init__(self) -> None:
         self._loop: asyncio.AbstractEventLoop
         self._ident = 0
 
     def bind(self) -> None:
-        """The running loop is the participant's."""
+        """Adopt the running loop as the participant's."""
         self._loop = asyncio.get_running_loop()
         self._ident = threading.get_ident()
 
@@ -57,7 +59,7 @@ class OtherThreads:
         return self.result_of(answer)
 
     def result_of(self, answer: Future[Any]) -> Any:  # noqa: ANN401 - the call's own
-        """Block until it is there."""
+        """Block until the future is done, and return its result."""
         with DaemonThreads.not_counted(), _not_counted(pool_of_turns(self._loop)):
             while not wait((answer,), _LOOK_SECONDS).done:
                 if self._loop.is_closed():
@@ -65,37 +67,40 @@ class OtherThreads:
         return answer.result()
 
     def later(self, context: Context, call: Callable[[], Awaitable[Any]]) -> Awaitable[Any]:
+        """Return an awaitable that makes the call from whichever thread or loop awaits it."""
         if asyncio._get_running_loop() is None:  # noqa: SLF001 - the public one raises
             warn_once(
-                f"an agent {context.self_id.partition('/')[0]} takes a step, calls or asks in a thread. Nothing happens "
-                "until somebody awaits that. In a thread, write ctx.blocking.step(...)"
+                f"an agent of kind {context.self_id.partition('/')[0]} starts a step, call or question in a thread. It "
+                "does not run until it is awaited. In a thread, write ctx.blocking.step(...)"
             )
 
-        async def made() -> Any:  # noqa: ANN401 - the call's own
+        async def deferred() -> Any:  # noqa: ANN401 - the call's own
             if not self.is_other():
                 return await call()
             return await asyncio.wrap_future(self._submit(context, call))
 
-        return made()
+        return deferred()
 
     def _submit(self, context: Context, call: Callable[[], Awaitable[Any]]) -> Future[Any]:
         context.check_open()
         answer: Future[Any] = Future()
-        variables, thread = contextvars.copy_context(), this_thread() or threading.current_thread()
+        variables = contextvars.copy_context()
+        thread = this_thread() or threading.current_thread()
         # A thread of a plain pool has none of the turn's variables.
         variables.run(TURN_CONTEXT.set, top_of(context))
         variables.run(IN_THREAD.set, None)
 
         async def make() -> Any:  # noqa: ANN401 - the call's own
             context.check_open()
-            run, task = run_of(cast("Context", INNER.get() or context)), asyncio.current_task()
+            run = run_of(cast("Context", INNER.get() or context))
+            task = asyncio.current_task()
             assert task is not None, "`begin` has made it"
             run.has_threads = True
             run.order.strands.call_for(thread, task)
             return await call()
 
         def begin() -> None:
-            # This runs outside of the turn, so the task is no new lane.
+            # This runs outside the turn's context, so the task is not registered as a new child of the handler.
             task = self._loop.create_task(make(), context=variables)
             task.add_done_callback(ended)
             answer.add_done_callback(lambda _: answer.cancelled() and self._loop.call_soon_threadsafe(task.cancel))

@@ -1,11 +1,11 @@
-"""Keeps the end of a real process apart from the failures of its handlers.
+"""Keeps process exit and handler failure from being mistaken for each other.
 
 ``asyncio.run`` ends a program by cancelling all tasks. To a handler that looks like any other cancellation: its message
-would fail, and it might undo its steps. So one task of ours does nothing but wait, and stops all turns in the moment in
-which it is cancelled. That is before any cancelled task runs.
+would fail, and it might undo its steps. So a sentinel task stops all turns synchronously when it is cancelled, which is
+before any cancelled task runs.
 
-The other way round, a handler must not end the process: not by ``sys.exit`` in a task (`guarded_tasks`), and not again and
-again by a crash (`suspects`).
+Conversely, a handler must not end the process, whether by ``sys.exit`` in a task (`guarded_tasks`) or by crashing it
+repeatedly (`suspects`).
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ log = logging.getLogger("cleancut.participant")
 
 
 class ProcessEnd(Part):
-    """See the module. Without a folder of its own, a process cannot count the deaths of those before it."""
+    """Installs these protections. Counting crashes requires a local folder."""
 
     def __init__(self, scheduler: TurnScheduler, clock: Clock, folder: Path | None) -> None:
         self._scheduler = scheduler
@@ -40,7 +40,7 @@ class ProcessEnd(Part):
         self._alarm: _Alarm | None = None
 
     def entered(self, effect: EnterTopology) -> None:
-        """Begin before the first turn. No earlier, since another process may have the folder until this is a member."""
+        """Set up before the first turn. Until the participant has joined, another process may own the folder."""
         del effect
         if self._alarm is None:
             self._alarm = _Alarm(self._all_cancelled)
@@ -60,7 +60,7 @@ class ProcessEnd(Part):
 
 
 class _Alarm(asyncio.Task[None]):
-    """A task that calls a function when it is cancelled, at once."""
+    """A task that invokes a callback synchronously when it is cancelled."""
 
     def __init__(self, cancelled: Callable[[], None]) -> None:
         self._ring = cancelled

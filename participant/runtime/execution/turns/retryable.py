@@ -1,4 +1,8 @@
-"""Saves a retry point when a turn ends in a retryable rejection. See `participant.agents.calls.retry_point`."""
+"""Saves a retry point when a turn ends in a retryable rejection.
+
+The retry point holds the message and its journal of finished steps, so that the caller can retry without repeating
+them. See `participant.agents.calls.retry_point`.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,7 @@ if TYPE_CHECKING:
 
 
 def journal_for_retry(host: AgentHost, turn: Turn) -> tuple[FinishedStep, ...] | None:
-    """Mark the turn's run as failed, as for a dead letter, and return its journal. None: nobody can retry the call."""
+    """Mark the turn's run as failed and return its journal, or return None if the call cannot be retried."""
     error = turn.unclassified_error
     turn.unclassified_error = None
     message = turn.envelope
@@ -51,12 +55,12 @@ def save_after_rollback(
     """Commit only the retry point, and add that change to the result for the turn log."""
     state = host.state
     earlier_changes = list(result.changes)
-    made_on = committed_state(host.agent) if state.logged and not host.state_is_logged else result.state
+    base_state = committed_state(host.agent) if state.logged and not host.state_is_logged else result.state
     state.begin()
     retry_point.save(state, message, steps, None)
     state.commit()
     host.state_is_logged |= state.logged
-    return replace(result, changes=[*earlier_changes, *state.changes], state=made_on)
+    return replace(result, changes=[*earlier_changes, *state.changes], state=base_state)
 
 
 def was_just_saved(host: AgentHost, message: Envelope) -> bool:

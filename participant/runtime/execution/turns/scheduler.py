@@ -1,16 +1,20 @@
-"""Runs agents' turns: decides which agent handles its next message, and whether that needs a task.
+"""Schedules turns. A turn is one agent's handling of one message, and commits atomically.
 
 Rules:
-    * Each agent has one turn at a time. The agents of a participant get their turns fairly.
-    * A handler that never awaits runs at once, without a task, a queue or a wake-up. A handler that awaits runs in a
-      task of its own, so ``asyncio.timeout`` and the like work, and other agents go on meanwhile.
-    * Each turn has context variables of its own. They begin as the program's were when the participant started.
-    * Turns run one after the other for `TURN_SLICE_NS` of real time. Then the event loop serves the sockets.
-    * A turn's changes of state and its messages take effect at the same moment. Nothing is carried out between
-      `Turn.commit` and `TurnCommitted`, so no cut can come between them. Turns that run directly after each other hand
-      over their messages together, before anything else happens. To everybody else they are one moment.
+    * Each agent runs one turn at a time. A participant's agents are scheduled fairly.
+    * A handler that never awaits runs inline, without a task, queue or wake-up. A handler that awaits runs in its own
+      task, so ``asyncio.timeout`` and the like work, and other agents run meanwhile.
+    * Each turn gets a copy of the context variables that the program had when the participant started.
+    * Turns run back to back for `TURN_SLICE_NS` of real time. Then the event loop serves the sockets.
+    * A turn's state changes and messages take effect together. Nothing runs between `Turn.commit` and `TurnCommitted`,
+      so no snapshot can separate them. Back-to-back turns pass their messages to the protocol state machine ("the
+      machine") in one batch, before anything else happens.
 
-A cut never waits for a turn. If one is running, it has not happened yet for that cut.
+A snapshot cut never waits for a turn: it sees the state from before any running turn.
+
+A *parked* turn waits for an operator's decision. A *suspect* is a message that was being handled when an earlier
+process died. An envelope's version is positive for a plain message, negative for a request, and 0 for a *signal* (a
+reply, cancellation or deadlock probe), which reaches no handler.
 """
 
 from __future__ import annotations
@@ -74,14 +78,13 @@ log = logging.getLogger("cleancut.participant.turns")
 
 _set_turn: Final = TURN_CONTEXT.set
 _BURST: Final = range(32)
-"""So many turns of one agent may run before the next agent's. That keeps its code and state in the processor's caches,
-and is still fair."""
+"""Consecutive turns of one agent before the next agent runs. This keeps CPU caches warm and is still fair."""
 _SUSPECT_PAUSE_NS: Final = 100_000_000
-"""A suspect that waits for another one asks again after this time."""
+"""Retry interval for a suspect that waits for another one."""
 
 
 class TurnListener(Protocol):
-    """Learns the outcomes of turns. Called synchronously; must not block."""
+    """Receives the outcomes of turns. Called synchronously; must not block."""
 
     def turn_committed(self, sends: list[Delivery]) -> None:
         """Turns have just committed. Their messages must be sent in the same moment."""
@@ -96,37 +99,36 @@ class TurnListener(Protocol):
         ...
 
     def turn_failed(self, outcome: DeadLettered | Stopped) -> None:
-        """A message was put aside, or an agent was stopped."""
+        """A message was dead-lettered, or an agent was stopped."""
         ...
 
     def turn_to_retry(self, message: Envelope, outcome: RetryAfter) -> None:
-        """A message has failed and is handled again later. Its envelope says how often it has failed."""
+        """A message has failed and will be retried. Its envelope has the attempt count."""
         ...
 
     def turn_parked(self, outcome: Parked) -> None:
-        """A turn waits for a decision from outside. After that, call `TurnScheduler.resume`."""
+        """A turn waits for an operator's decision. After that, call `TurnScheduler.resume`."""
         ...
 
     def wake(self) -> None:
-        """There is something to run. Call `run` in one of the next turns of the event loop."""
+        """Work is ready. Call `run` in an upcoming loop iteration."""
         ...
 
 
 class _Runner:
-    """One agent's place in the queue."""
+    """One agent's scheduling state."""
 
     __slots__ = ("host", "queued", "times", "wake_at", "wakes")
 
     def __init__(self, host: AgentHost, times: Times) -> None:
         self.host = host
         self.times = times
-        """Of all turns of its kind."""
+        """The turn duration histogram, shared by all agents of the kind."""
         self.queued = False
         self.wake_at = 0
-        """Earliest instant for which the heap has an entry of this agent; 0: none."""
+        """This agent's earliest entry in the wake-up heap, or 0."""
         self.wakes: set[int] = set()
-        """All instants for which the heap has an entry of this agent. This prevents a second entry for the same
-        instant."""
+        """All of this agent's instants in the heap, to avoid duplicate entries."""
 
 
 class TurnScheduler(Part):
@@ -152,15 +154,15 @@ class TurnScheduler(Part):
         self.calls.commit = self._commits.commit
         self.calls.may_send = self._runs_here
         self.paused = False
-        """No turn begins. Running ones go on."""
+        """While set, no turn starts. Running turns continue."""
         self.held = NO_SHARDS
-        """The same for the agents of these shards; see `hold`."""
+        """Shards whose agents start no turns. See `hold`."""
         self.begin_agent: Callable[[Envelope], AgentHost | None] | None = None
-        """Begins the target of a message, and adds its host. It returns None for a message that is to be dropped."""
+        """Creates or wakes the target of a message. Returns None if the message should be dropped."""
         self.forget_agent: Callable[[AgentHost], None] | None = None
-        """Ends an agent whose turn has called `Context.forget`."""
+        """Deletes an agent whose turn has called `Context.forget`."""
         self.suspects: Suspects | None = None
-        """Finds messages that kill the process; None: nobody does."""
+        """Detects messages that crash the process, if enabled."""
         self._inline_agent = ""
         """The agent whose turns `run` is executing without a task."""
         self.check_version: Callable[[AgentHost], Mismatch | None] | None = None
@@ -175,9 +177,9 @@ class TurnScheduler(Part):
         self._tasks = tasks
         self._ready: deque[_Runner] = deque()
         self._sends: list[Delivery] = []
-        """Messages of committed turns that the machine has not got yet. Empty between two callbacks of the event loop."""
+        """Messages of committed turns, not yet passed to the machine. Always empty between event loop callbacks."""
         self.log_turns: Callable[[list[Committed]], None] | None = None
-        """Logs turns before the machine gets their messages; None: turns are not logged."""
+        """Logs turns before the machine gets their messages. None if turns are not logged."""
         self._unlogged: list[Committed] = []
         self._wakes: list[tuple[int, int, _Runner]] = []
         self._wake_ordinal = 0
@@ -186,10 +188,10 @@ class TurnScheduler(Part):
         self._busy: dict[_Worker, AgentHost] = {}
         self._closing = False
         self._context = contextvars.copy_context()
-        self._decimals = [each for each in self._context.items() if each[0].name == "decimal_context"]
-        """``decimal.getcontext().prec = 3`` changes this variable's value in place, so each turn needs a copy of it."""
+        self._decimals = [item for item in self._context.items() if item[0].name == "decimal_context"]
+        """``decimal.getcontext().prec = 3`` mutates this variable's value, so each turn needs its own copy."""
         self.mailbox_bytes = 0
-        """Bytes of the encoded messages in all mailboxes, with those of running turns."""
+        """Bytes of the encoded messages in all mailboxes, including those of running turns."""
         self.turns = 0
         self.times = TimesByName()
         self.turns_failed = self.turns_put_away = 0
@@ -207,7 +209,7 @@ class TurnScheduler(Part):
 
     @property
     def active(self) -> bool:
-        """As `busy`, but without turns that only wait, for an answer or for time to pass."""
+        """Like `busy`, but ignoring turns that only wait for a reply, an answer or a timer."""
         waiting = self.calls.turns_waiting + (0 if self._steps is None else self._steps.turns_waiting)
         waiting += len({*self._commits.resting.values()})
         return bool((self._ready and not self.paused) or self._threads.left_over) or len(self._busy) > waiting
@@ -230,19 +232,19 @@ class TurnScheduler(Part):
         return agent, turn.handler_name
 
     def troubled(self) -> list[AgentHost]:
-        """Agents that may have failed messages or wait for people. Heartbeats ask only these, however many are awake."""
+        """Return the agents that may have failed messages or open questions. Heartbeats scan only these."""
         if not self._running:
             return [runner.host for runner in self._runners.values()]
         self._noted = {host: None for host in self._noted if _is_troubled(host)}
         return [*(self._noted | dict.fromkeys(self._busy.values()))]
 
     def note(self, host: AgentHost) -> None:
-        """Count an agent among the `troubled` for as long as it is."""
+        """Include an agent in `troubled` for as long as it qualifies."""
         self._noted[host] = None
 
     @property
     def timers_noted(self) -> int:
-        """Number of instants at which some agent has something to do by itself."""
+        """The number of scheduled wake-ups."""
         return len(self._wakes)
 
     def alerts(self) -> list[Alert]:
@@ -274,7 +276,7 @@ class TurnScheduler(Part):
         self._listener.wake()
 
     def deliver(self, deliveries: Iterable[Delivery]) -> None:
-        """Put messages into the mailboxes of their agents. These must be here, or in a shard that is."""
+        """Append messages to their agents' mailboxes. Each agent, or its shard, must be hosted here."""
         runners = self._runners
         ready = self._ready
         size = 0
@@ -283,7 +285,7 @@ class TurnScheduler(Part):
         for delivery in deliveries:
             envelope, data = delivery
             if last is not None and envelope.target == last.id and envelope.version > 0:
-                last.mailbox.append(delivery)  # the message before has queued this agent
+                last.mailbox.append(delivery)  # the previous message has already queued this agent
                 size += len(data)
                 continue
             last = None
@@ -309,7 +311,7 @@ class TurnScheduler(Part):
         self._listener.wake()
 
     def deliver_one(self, delivery: Delivery) -> None:
-        """As `deliver`, in half of the time."""
+        """A fast path of `deliver` for one message, which takes half the time."""
         envelope, data = delivery
         runner = self._runners.get(envelope.target)
         if runner is None or envelope.version <= 0:
@@ -323,14 +325,14 @@ class TurnScheduler(Part):
         self._listener.wake()
 
     def _take_signals(self, host: AgentHost) -> None:
-        """Take the answers that came while an agent did not run."""
+        """Consume the signals that arrived while an agent was not running."""
         if count := sum(not envelope.version for envelope, _ in host.mailbox):
             self.mailbox_bytes -= self.calls.take(host, count)
 
     def _send_now(self, sends: list[Delivery]) -> None:
-        assert not self._unlogged, "the log has messages in the order in which they leave"
+        assert not self._unlogged, "messages must be logged in send order"
         if sends:
-            # This may make the target's agent, whose constructor must not see the variables of the caller's turn.
+            # This may create the target agent, whose constructor must not see the variables of the caller's turn.
             self._context.copy().run(self._listener.turn_committed, sends)
         self._listener.wake()
 
@@ -349,8 +351,8 @@ class TurnScheduler(Part):
             self.suspects.committed(epoch)
 
     def touch_waiting(self) -> None:
-        """Have the next cut look at the agents whose messages wait for a turn."""
-        # Other agents that got a message were touched when they left the queue. Those that are held never get into it.
+        """Mark the agents with waiting messages as dirty, so that the next cut saves them."""
+        # Other recipients were marked when they left the ready queue. Agents in held shards never enter it.
         for runner in self._ready if self._running and not self.held else self._runners.values():
             if runner.host.mailbox or runner.host.retries or not (self._running and self.held):
                 runner.host.touch()
@@ -396,7 +398,8 @@ class TurnScheduler(Part):
         return bool(ready)
 
     def _sweep(self) -> None:
-        marked, self._cancelling.marked = self._cancelling.marked, {}
+        marked = self._cancelling.marked
+        self._cancelling.marked = {}
         for host in marked:
             runner = self._runners.get(host.id)
             if runner is not None and runner.host is host and host.id not in self.held:
@@ -411,16 +414,19 @@ class TurnScheduler(Part):
 
     def _hand_in(self) -> None:
         """Give the messages of committed turns to the machine. That may deliver some to agents here."""
+        # Log first: the machine holds back outgoing messages until their turns' records are durable.
         if self._unlogged:
-            turns, self._unlogged = self._unlogged, []
+            turns = self._unlogged
+            self._unlogged = []
             assert self.log_turns is not None, "turns are logged"
             self.log_turns(turns)
         if self._sends:
-            sends, self._sends = self._sends, []
+            sends = self._sends
+            self._sends = []
             self._listener.turn_committed(sends)
 
     def stop(self) -> None:
-        """Let no turn begin any more. Running turns are cancelled with their tasks, and have not happened."""
+        """Stop permanently. Running turns are abandoned and have no effect."""
         self._running = False
         self._closing = self.calls.closed = True
         self._ready.clear()
@@ -438,7 +444,7 @@ class TurnScheduler(Part):
     def halt(self) -> None:
         """Abandon all running turns, and begin none until `start`.
 
-        A handler may go on although its task is cancelled. Its turn is closed, so nothing that it does has an effect.
+        A handler may keep running although its task is cancelled. Its turn is closed, so that has no effect.
         """
         self._running = False
         self._ready.clear()
@@ -449,7 +455,8 @@ class TurnScheduler(Part):
             self._timer.cancel()
             self._timer = None
         self._threads.halt()
-        busy, self._busy = self._busy, {}
+        busy = self._busy
+        self._busy = {}
         for worker in busy:
             worker.cancel()
         for runner in self._runners.values():
@@ -463,7 +470,7 @@ class TurnScheduler(Part):
             runner = self._runners[host.id] = self._runner_for(host)
             self.mailbox_bytes += sum(len(data) for _, data in host.unhandled())
             self.note(host)
-            # Agents may arrive while the participant leaves. Then their timers must not fire behind the last cut.
+            # Agents may arrive during shutdown. Their timers must not fire after the final cut.
             if self._running:
                 self._take_signals(host)
                 self._note_wake(runner)
@@ -473,7 +480,7 @@ class TurnScheduler(Part):
         runners = [self._runners.pop(host.id) for host in hosts if host.id in self._runners]
         self.mailbox_bytes -= sum(len(data) for runner in runners for _, data in runner.host.unhandled())
         if not self._runners:
-            self.mailbox_bytes = 0  # a restore has filled the mailboxes anew since they were counted
+            self.mailbox_bytes = 0  # a restore has refilled the mailboxes since they were counted
         self._set_aside(runners)
         for runner in runners:
             self._noted.pop(runner.host, None)
@@ -485,21 +492,24 @@ class TurnScheduler(Part):
         self.mailbox_bytes -= sum(len(data) for _, data in host.unhandled())
         if host.turn is not None:
             host.end_calls(host.turn.context, done=True)
-            worker = next(worker for worker, each in self._busy.items() if each is host)
+            worker = next(worker for worker, owner in self._busy.items() if owner is host)
             del self._busy[worker]
             worker.cancel()
             host.turn.abandon()
-        # With nothing to do, it does no harm in the queue and the heap. To search these each time would take long.
+        # Stale entries in the queue and heap are harmless once the agent has no work, and are removed lazily.
         host.mailbox.clear()
         host.away = None
-        host.timers, host.timer_keys, host.retries, host.parked = [], None, Retries(), None
+        host.timers = []
+        host.timer_keys = None
+        host.retries = Retries()
+        host.parked = None
         self._dropped_wakes += len(runner.wakes)
         if 2 * self._dropped_wakes > len(self._wakes):
             self._dropped_wakes = 0
-            self._wakes[:] = sorted(each for each in self._wakes if self._runners.get(each[2].host.id) is each[2])
+            self._wakes[:] = sorted(wake for wake in self._wakes if self._runners.get(wake[2].host.id) is wake[2])
 
     def woken(self, host: AgentHost, mailbox_bytes: int) -> None:
-        """An agent has its state now. Its mailbox had so many bytes before."""
+        """Resume an agent whose state has been loaded. `mailbox_bytes` is its mailbox size before loading."""
         self.mailbox_bytes += sum(len(data) for _, data in host.mailbox) - mailbox_bytes
         self.note(host)
         if host.beginning:
@@ -509,8 +519,10 @@ class TurnScheduler(Part):
             self._go_on(self._runners[host.id])
 
     def hold(self, shards: Shards) -> None:
-        """Let no turn begin and no timer fire in these shards. Those that were held before go on."""
-        stopped, freed, self.held = shards - self.held, self.held - shards, shards
+        """Pause turns and timers in exactly these shards. Other shards that were held resume."""
+        stopped = shards - self.held
+        freed = self.held - shards
+        self.held = shards
         if stopped:
             self._set_aside([runner for agent, runner in self._runners.items() if agent in stopped])
         for agent, runner in self._runners.items() if freed else ():
@@ -518,7 +530,7 @@ class TurnScheduler(Part):
                 self._go_on(runner)
 
     def _set_aside(self, runners: Sequence[_Runner]) -> None:
-        """Take agents out of the queue and the heap. They count as queued, so nothing puts them back."""
+        """Remove agents from the queue and the heap. They stay flagged as queued, so nothing enqueues them again."""
         aside = set(runners)
         if any(runner.queued for runner in runners):
             others = [runner for runner in self._ready if runner not in aside]
@@ -527,12 +539,14 @@ class TurnScheduler(Part):
         if any(runner.wakes for runner in runners):
             self._wakes[:] = sorted(wake for wake in self._wakes if wake[2] not in aside)
         for runner in runners:
-            runner.queued, runner.wake_at = True, 0
+            runner.queued = True
+            runner.wake_at = 0
             runner.wakes.clear()
 
     def at_work(self) -> set[str]:
-        """Agents with a step under way, or with a turn that does more than wait for an answer."""
-        waiting, working = self.calls.agents_waiting(), self._threads.agents()
+        """Return the agents that have a running step, or a turn that is not merely waiting."""
+        waiting = self.calls.agents_waiting()
+        working = self._threads.agents()
         waiting.update(host.id for host in self._commits.resting.values())
         if self._steps is not None:
             waiting |= self._steps.agents_waiting()
@@ -549,13 +563,17 @@ class TurnScheduler(Part):
                 self.note(host)
 
     def put_away(self, hosts: Iterable[AgentHost]) -> None:
-        """Abandon the turns of these agents that only wait (`participant.runtime.execution.turns.only_waiting`), until the wait ends."""
+        """Suspend these agents' turns if they are only waiting. Each is replayed when its wait ends."""
         workers: dict[object, _Worker] = {}
         for host in hosts:
-            if host.turn is None or (waits := waits_of(host, self._steps, self.calls)) is None:
+            if host.turn is None:
+                continue
+            waits = waits_of(host, self._steps, self.calls)
+            if waits is None:
                 continue
             workers = workers or {worker.task: worker for worker in self._busy}
-            worker, runner = workers[host.turn.task], self._runners[host.id]
+            worker = workers[host.turn.task]
+            runner = self._runners[host.id]
             del self._busy[worker]
             worker.cancel()
             host.state.rollback()
@@ -573,14 +591,14 @@ class TurnScheduler(Part):
         self._listener.wake()
 
     def bring_back(self, host: AgentHost) -> None:
-        """Run a turn again that was put away. If its agent still wakes, it runs after that."""
+        """Replay a suspended turn, as soon as its agent is awake."""
         host.away = None
         host.touch()
         self.look_at(host.id)
 
     @staticmethod
     def only_waits(host: AgentHost) -> bool:
-        """Whether an agent's running turn comes no further by itself."""
+        """Whether an agent's running turn is blocked on a reply, an answer or a sleep."""
         return host.turn is not None and not host.beginning and only_waits(host.turn.context)
 
     def has_thread(self, host: AgentHost) -> bool:
@@ -596,12 +614,12 @@ class TurnScheduler(Part):
         host.caller = self.calls
         host.in_thread = self._threads.run
         runner = _Runner(host, self.times[host.id.partition("/")[0]])
-        # An agent that counts as queued is not put into the queue, so none of its turns begins.
+        # Flagging an agent as queued keeps it out of the queue, so none of its turns starts.
         runner.queued = host in self._threads.left_over or host.id in self.held or host.stored is not None
         return runner
 
     def _thread_ended(self, host: AgentHost) -> None:
-        """The thread of an abandoned turn has ended, so its agent may go on."""
+        """The thread of an abandoned turn has ended, so its agent may resume."""
         runner = self._runners.get(host.id)
         if runner is not None and runner.host is host and host.id not in self.held:
             self._go_on(runner)
@@ -623,12 +641,12 @@ class TurnScheduler(Part):
             self._listener.wake()
 
     def look_at(self, agent: AgentId) -> None:
-        """Run the turns of an agent that had stopped, and may go on now."""
+        """Reschedule an agent that was blocked and may now be able to run."""
         self._enqueue(self._runners[agent])
         self._listener.wake()
 
     def _burst(self, runner: _Runner, now: int, began: int, end: int) -> None:
-        """Run some turns of one agent. `began` and the `end` of the slice are by the stopwatch."""
+        """Run consecutive turns of one agent. `began` and the slice's `end` are stopwatch readings."""
         host = runner.host
         host.state.clock.touched[host.id] = None  # `host.touch()`, without the cost of a call
         if host.away is not None:
@@ -640,8 +658,12 @@ class TurnScheduler(Part):
         if host.carried is not None:
             self._note_wake(runner)
             return
-        mailbox, stopwatch = host.mailbox, self._stopwatch
-        suspects, more, counts, lap = self.suspects, False, runner.times.counts, began
+        mailbox = host.mailbox
+        stopwatch = self._stopwatch
+        suspects = self.suspects
+        more = False
+        counts = runner.times.counts
+        lap = began
         for _ in _BURST:
             if host.retries.held and host.turn is None:
                 host.retries.keep_order(mailbox, now)
@@ -684,31 +706,37 @@ class TurnScheduler(Part):
 
     def _turn_of_suspect(self, runner: _Runner, now: int, suspect: Suspect) -> bool:
         """As `_turn`, for a message that may have killed an earlier process."""
-        host, suspects, turns = runner.host, self.suspects, runner.host.turns
-        assert suspects is not None, "they have named the suspect"
+        host = runner.host
+        suspects = self.suspects
+        turns = runner.host.turns
+        assert suspects is not None, "crash detection is enabled"
         if suspect.guilty:
             suspects.put_aside(suspect)
             self._not_handled(host, host.refuse(verdict(suspect.mark.deaths), suspect.mark.deaths, now))
             return True
         watch = suspects.watch(suspect, host, now)
         if watch is None:
-            host.wait_until, host.failure = now + _SUSPECT_PAUSE_NS, None
+            host.wait_until = now + _SUSPECT_PAUSE_NS
+            host.failure = None
             return False
 
-        def over() -> None:
+        def on_end() -> None:
             suspects.turn_over(suspect, committed=host.turns > turns)
 
-        ended = watch.run(self._turn, runner, now, (watch, over))
+        ended = watch.run(self._turn, runner, now, (watch, on_end))
         if ended:
-            over()
+            on_end()
         return ended
 
     def _turn(self, runner: _Runner, now: int, watched: tuple[Watch, Callable[[], None]] | None = None) -> bool:
-        """Run one turn. Returns False if it goes on in a worker, or later. `watched`: its watch, and what to call at its end."""
+        """Run one turn. Return False if it continues in a task or is postponed.
+
+        For a suspect, `watched` is its watch and a callback for the end of the turn.
+        """
         host = runner.host
         try:
             turn = host.begin_turn(now)
-        except SystemExit as error:  # a message class's own check has called it
+        except SystemExit as error:  # raised by a message class's validation
             self._not_handled(host, host.refuse(f"the message cannot be decoded: {contained(error)}", 0, now))
             return True
         if not isinstance(turn, Turn):
@@ -761,20 +789,23 @@ class TurnScheduler(Part):
         self._given_up(host, outcome)
 
     def _ends_participant(self, host: AgentHost, turn: Turn, error: BaseException) -> None:
-        """A turn has raised what no failure policy may catch, such as the panic of a library in Rust, or Ctrl-C."""
+        """Handle an exception that no failure policy may catch, such as a Rust panic or Ctrl-C."""
         if host.turn is turn:
             turn.abandon()
             if self.suspects is not None and not isinstance(error, KeyboardInterrupt | SystemExit | GeneratorExit):
                 self.suspects.ended_by(turn.envelope)
 
     def holds_back(self, host: AgentHost) -> bool:
-        """Whether an agent may begin no turn now."""
+        """Whether an agent is currently barred from starting a turn."""
         return self.paused or host.id in self.held
 
     def commit_so_far(self, host: AgentHost, *, progress: bool) -> None:
+        """Commit in the middle of a handler, and start the same message's next turn."""
         turn = host.turn
         assert turn is not None, "its handler has asked"
-        run, size, mark = run_of(turn.context), len(turn.data), mark_of(host, turn.envelope)
+        run = run_of(turn.context)
+        size = len(turn.data)
+        mark = mark_of(host, turn.envelope)
         if turn.unclassified_error is not None:
             from participant.runtime.execution.turns import retryable
 
@@ -822,9 +853,9 @@ class TurnScheduler(Part):
     def _failed(self, runner: _Runner, turn: Turn, error: BaseException) -> None:
         if turn.context.run is not None and turn.context.run.too_early and self._postpone(runner, turn):
             return
-        if (turn.context.run is not None and self._cancelling.ends(turn, error)) or self._cancelling.rejects(
-            turn, error
-        ):
+        if turn.context.run is not None and self._cancelling.ends(turn, error):
+            return
+        if self._cancelling.rejects(turn, error):
             return
         self.turns_failed += 1
         size = len(turn.data)
@@ -832,7 +863,7 @@ class TurnScheduler(Part):
         self.calls.attempt_failed(runner.host, error)
         outcome = turn.rollback(error, now)
         self.note(runner.host)
-        # The message has changed its size, since it now says how often it has failed.
+        # The message's size has changed, because it includes the attempt count.
         self.mailbox_bytes += len(turn.data) - size
         if isinstance(outcome, RetryAfter):
             wait = (outcome.at - now) / 1e9
@@ -847,7 +878,7 @@ class TurnScheduler(Part):
                 time.strftime("%H:%M:%SZ", time.gmtime(self.calls.time_of_day() / 1e9 + wait)),
                 wait,
                 outcome.reason,
-                # Participants start in any order, so a missing host is no bug in the handler.
+                # Participants start in any order, so a missing host is not a bug in the handler.
                 exc_info=None if isinstance(error, NoHost) else error,
             )
             self._hand_in()
@@ -867,7 +898,7 @@ class TurnScheduler(Part):
         self._given_up(runner.host, outcome)
 
     def _postpone(self, runner: _Runner, turn: Turn) -> bool:
-        """Run a turn again when the effect ledger has been read. Returns False if its state cannot be put back."""
+        """Rerun a turn once the effect ledger is loaded. Return False if its state cannot be rolled back."""
         try:
             runner.host.state.rollback()
         except Exception:  # noqa: BLE001 - a user's restore(): `Turn.rollback` stops the agent
@@ -877,17 +908,18 @@ class TurnScheduler(Part):
         return True
 
     def _go_on_when_read(self, runner: _Runner, message: bytes) -> None:
-        host, steps = runner.host, self._steps
+        host = runner.host
+        steps = self._steps
         assert steps is not None, "only a ledger takes time"
         runner.queued = True
 
-        async def go_on() -> None:
-            with contextlib.suppress(SnapshotError):  # the participant ends with it
+        async def resume() -> None:
+            with contextlib.suppress(SnapshotError):  # this error shuts the participant down
                 await steps.trails.wait_earlier(host, message)
                 if self._runners.get(host.id) is runner and host.id not in self.held:
                     self._go_on(runner)
 
-        self._tasks.spawn(go_on(), name=f"postponed turn of {host.id}", context=self._context.copy())
+        self._tasks.spawn(resume(), name=f"postponed turn of {host.id}", context=self._context.copy())
 
     def _given_up(self, host: AgentHost, outcome: DeadLettered | Stopped) -> None:
         # Turns that committed before must come first in the log.
@@ -968,8 +1000,9 @@ class TurnScheduler(Part):
         task = asyncio.current_task()
         assert task is not None, "a worker is a task"
         self._worker_tasks.add(task)
-        # What follows the handler serves other agents, too. So it does not run with the variables of this turn.
-        outside, began = self._context.copy(), self._clock.now()
+        # The commit also runs code for other agents, so it must not see this turn's context variables.
+        outside = self._context.copy()
+        began = self._clock.now()
         try:
             try:
                 await (worker.coroutine if self._hooks is None else self._hooks.finish(turn, worker.coroutine))
@@ -991,7 +1024,7 @@ class TurnScheduler(Part):
             worker.over()
 
     def _finish(self, runner: _Runner, turn: Turn, failure: BaseException | None) -> None:
-        """The handler has returned, or has raised this."""
+        """Commit or fail a turn whose handler has returned or raised `failure`."""
         if runner.host.turn is not turn:
             return  # it was abandoned
         if turn.context.calls is not None:
@@ -1017,7 +1050,7 @@ class TurnScheduler(Part):
 
 
 def _is_troubled(host: AgentHost) -> bool:
-    # A message that has failed before may be anywhere in the mailbox. That of a parked turn is there, too.
+    # A previously failed or parked message may be anywhere in the mailbox.
     return bool(host.mailbox or host.retries or host.letters or host.dead or host.questions)
 
 
@@ -1029,12 +1062,13 @@ class _Worker:
     def __init__(self, coroutine: Coroutine[Any, Any, None], unmark: Callable[[], None] | None) -> None:
         self.coroutine = coroutine
         self.unmark = unmark
-        """Takes the turn's mark away (`participant.runtime.execution.turns.suspects`)."""
+        """Clears the turn's crash marker (`participant.runtime.execution.turns.suspects`)."""
         self.task: asyncio.Task[None] | None = None
 
     def over(self) -> None:
-        """The turn is not open any more."""
-        unmark, self.unmark = self.unmark, None
+        """Clear the crash marker when the turn ends."""
+        unmark = self.unmark
+        self.unmark = None
         if unmark is not None:
             unmark()
 

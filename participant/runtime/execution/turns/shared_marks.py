@@ -1,7 +1,8 @@
-"""The marks of a worker, in its log's database. A container that crashes takes its disk along, and its agents go elsewhere.
+"""Stores a worker's crash marks in the database, since a crashed container loses its disk and its agents move.
 
-A write costs a commit, so only what a verdict needs is written ahead: that a suspect's turn is about to run, and how far it
-has come. That it has stopped running follows a moment later.
+A *mark* records that a message suspected of crashing the process is being handled. Every write costs a database commit,
+so only what is needed to assign blame is written synchronously: that the turn is about to run, and its progress. That
+it has stopped running is written shortly afterwards.
 """
 
 from __future__ import annotations
@@ -22,16 +23,16 @@ if TYPE_CHECKING:
 log = logging.getLogger("cleancut.participant.turns")
 
 _WRITE_SECONDS: Final = 0.75
-"""A turn waits so long for a write. While the database is away, marks are late, and the event loop goes on."""
+"""How long a turn waits for a write. If the database is unavailable, marks lag rather than block the event loop."""
 _LINGER_SECONDS: Final = 0.005
 """Changes that nobody waits for are collected for this long, and share a write."""
 
 
 class SharedMarks:
-    """As `Marks`. Only watched turns have one.
+    """The database counterpart of the file-based `Marks`. Only suspects' turns are marked.
 
     Args:
-        write: Replaces what the database has. Blocks.
+        write: Replaces the stored marks. Blocks.
     """
 
     def __init__(self, write: Callable[[bytes], None]) -> None:
@@ -43,21 +44,21 @@ class SharedMarks:
         self._writes = self._hurry = self._late = self._closed = False
 
     def take(self) -> Slot:
-        """See `Marks.take`."""
+        """Allocate a slot for one mark."""
         return _SharedSlot(self)
 
     def give_back(self, slot: Slot) -> None:
-        """See `Marks.give_back`."""
+        """Clear and release a slot."""
         slot.clear()
 
     def close(self) -> None:
-        """The database keeps what it has, for the next hosts of the agents."""
+        """Stop writing. The stored marks remain for the agents' next hosts."""
         with self._news:
             self._closed = True
             self._news.notify_all()
 
     def note(self, rest: Legacy, *, wait: bool) -> None:
-        """Write this together with the marks."""
+        """Set the other crash evidence that is written with the marks, and optionally wait for the write."""
         with self._news:
             if wait or rest != self._rest:
                 self._rest = rest
@@ -95,12 +96,13 @@ class SharedMarks:
             try:
                 self._write(data)
             except SnapshotError as error:
-                log.info("the marks of open turns are not written any more: %s", error)  # the log fails likewise
+                log.info("stopped recording open turns for crash detection: %s", error)  # the log will fail too
                 self.close()
 
     def _next(self) -> bytes | None:
         with self._news:
-            self._written, self._late = self._taken, False
+            self._written = self._taken
+            self._late = False
             self._news.notify_all()
             self._news.wait_for(lambda: self._hurry, _LINGER_SECONDS)
             if self._closed or self._changes == self._taken:

@@ -1,4 +1,9 @@
-"""Suspects that go from worker to worker with their agents (`participant.agents.failures.deaths.Legacy`)."""
+"""Poison message detection in database mode, where suspects follow their agents from worker to worker.
+
+Recording every turn would cost a database commit each. So a worker is only *wary* for a while after it inherits agents
+from a failed worker: it records their next messages before handling them. If it dies too, those become suspects.
+`participant.agents.failures.deaths.Legacy` is the evidence that one worker leaves for the next.
+"""
 
 from __future__ import annotations
 
@@ -25,19 +30,20 @@ if TYPE_CHECKING:
     from protocol.envelope import Envelope
 
 _AHEAD: Final = 16
-"""One write notes so many messages of the agent whose turn begins, and the first one of each other agent."""
+"""One write records this many messages of the agent whose turn is starting, and the first of every other agent."""
 
 
 class SharedSuspects(Suspects):
-    """Those of one worker."""
+    """The suspects of one worker."""
 
     def __init__(self, core: Core, folder: DatabaseFolder) -> None:
-        self._core, self._folder = core, folder
+        self._core = core
+        self._folder = folder
         self._shared = SharedMarks(partial(folder.replace, FILE))
         self._begin(self._shared)
         self._agents: set[str] = set()
         self._shards = NO_SHARDS
-        """These and `_agents` have come from a lost worker."""
+        """The shards inherited from a failed worker. `_agents` has the inherited named agents."""
         self._wary_until = self._writes_left = 0
         self._noted: set[bytes] = set()
 
@@ -47,12 +53,12 @@ class SharedSuspects(Suspects):
         named = (host.id for host in self._core.roster.hosts if not host.on_demand)
         await self._inherit(legacy, named, self._core.machine.router.shards)
 
-    async def arrive(self, order: Resume) -> None:
-        """Take over what the former host of these agents has left. Raises `StoreError`."""
-        former = f"{self._core.cluster}/{order.part.participant}"
+    async def arrive(self, command: Resume) -> None:
+        """Load the crash evidence of these agents' previous host. Raises `StoreError`."""
+        former = f"{self._core.cluster}/{command.part.participant}"
         legacy = _decoded(await asyncio.to_thread(self._folder.get, FILE, log=former))
         if legacy.wary_ns or legacy.marks:
-            await self._inherit(legacy, order.agents, order.shards)
+            await self._inherit(legacy, command.agents, command.shards)
 
     async def _inherit(self, legacy: Legacy, agents: Iterable[str], shards: Shards) -> None:
         now = self._core.clock.now()
@@ -68,37 +74,43 @@ class SharedSuspects(Suspects):
             self._isolate(UNKNOWN, now)
         self._agents.update(agents)
         self._shards |= shards
-        self._wary_until, self._writes_left = max(self._wary_until, now + legacy.wary_ns), WARY_WRITES_MAX
+        self._wary_until = max(self._wary_until, now + legacy.wary_ns)
+        self._writes_left = WARY_WRITES_MAX
         await asyncio.to_thread(self._shared.note, self._rest(now), wait=True)
 
     def begins(self, message: Envelope, now: int) -> Suspect | None:
-        """See `Suspects.begins`. The event loop may wait here for a commit."""
+        """Like `Suspects.begins`, but may block the event loop on a database commit."""
         if now < self._wary_until and self._writes_left and self._is_inherited(message.target):
             key = key_of(message)
             if key not in self._noted and key not in self._suspects:
                 self._writes_left -= 1
                 ahead = islice(self._core.roster.by_id[message.target].mailbox, _AHEAD)
-                self._noted = {*islice(self._first_messages(), WARY_MESSAGES_MAX), *(key_of(each) for each, _ in ahead)}
+                self._noted = {
+                    *islice(self._first_messages(), WARY_MESSAGES_MAX),
+                    *(key_of(queued) for queued, _ in ahead),
+                }
                 self._shared.note(self._rest(now), wait=True)
         return super().begins(message, now) if self._suspects else None
 
     def cut(self, epoch: int) -> None:
-        """Forget what is over. Agents leave only with an epoch, so their next host learns of it."""
+        """Drop stale evidence. Agents move only with an epoch, so their next host sees the update."""
         super().cut(epoch)
         if not (self._agents or self._shards):
             return
-        now, here = self._core.clock.now(), {*self._first_messages()}
-        self._noted &= here
+        now = self._core.clock.now()
+        pending = {*self._first_messages()}
+        self._noted &= pending
         if now >= self._wary_until:
             for key, suspect in list(self._suspects.items()):
-                if key not in here and suspect.watch is None:
+                if key not in pending and suspect.watch is None:
                     self.turn_over(suspect, committed=True)
             if not self._noted and not self._suspects:
-                self._agents, self._shards = set(), NO_SHARDS
+                self._agents = set()
+                self._shards = NO_SHARDS
         self._shared.note(self._rest(now), wait=False)
 
     def stop(self) -> None:
-        """See `Suspects.stop`. The agents may go on elsewhere, so their suspects stay."""
+        """Stop writing first, so that the suspects stay stored for the agents' next host."""
         self._shared.close()
         super().stop()
 
@@ -117,4 +129,4 @@ def _decoded(data: bytes | None) -> Legacy:
     try:
         return msgspec.msgpack.decode(data or b"", type=Legacy)
     except msgspec.MsgspecError:
-        return Legacy()  # that only delays a verdict
+        return Legacy()  # losing the evidence only delays detection

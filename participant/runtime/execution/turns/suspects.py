@@ -1,6 +1,8 @@
-"""Marks the turns that are open, and keeps the messages that were open when earlier processes died.
+"""Detects poison messages, which crash the process each time they are handled.
 
-`participant.agents.failures.deaths` has the rules. A process that ends in order leaves no marks.
+Every open turn has a *mark* in a slot of a file. Marks that survive a crash make their messages *suspects*, whose turns
+the next process watches. After repeated crashes suspects run one at a time, and the *guilty* one is not handled again.
+A graceful shutdown leaves no marks. `participant.agents.failures.deaths` has the rules.
 """
 
 from __future__ import annotations
@@ -46,7 +48,7 @@ class Suspect(msgspec.Struct):
 
 
 class Suspects:
-    """The marks of one process. Make this once the folder is its own.
+    """The marks and suspects of one process. Create this only after the process has taken over the folder.
 
     Args:
         folder: The participant's own folder.
@@ -54,7 +56,8 @@ class Suspects:
     """
 
     def __init__(self, folder: Path, now: int) -> None:
-        marks, cause = Marks(folder), CauseOfDeath(folder)
+        marks = Marks(folder)
+        cause = CauseOfDeath(folder)
         self._begin(marks, cause)
         for mark in after_death(marks.left, cause.previous):
             self._add(mark)
@@ -63,11 +66,12 @@ class Suspects:
             cause.prepare()
 
     def _begin(self, marks: Marks | SharedMarks, cause: CauseOfDeath | None = None) -> None:
-        self._marks, self._cause = marks, cause
+        self._marks = marks
+        self._cause = cause
         self._current = self._marks.take()
-        """Of the turn that the scheduler runs at this moment."""
+        """The slot of the turn that the scheduler is running inline."""
         self._open: dict[Slot, None] = {}
-        """Of turns that await, and are not watched."""
+        """The slots of asynchronous turns that are not suspects."""
         self._suspects: dict[bytes, Suspect] = {}
         self._isolation = Isolation((), UNKNOWN, 0)
         self._newest: Suspect | None = None
@@ -86,7 +90,7 @@ class Suspects:
             )
 
     def begins(self, message: Envelope, now: int) -> Suspect | None:
-        """A turn is about to begin. Returns None if it needs no watch; it is then marked until `rest`."""
+        """Return the suspect for a starting turn. If there is none, mark the turn as open until `rest`."""
         del now
         key = key_of(message) if message.source == message.target else message.id
         if self._suspects:
@@ -98,11 +102,11 @@ class Suspects:
         return None
 
     def rest(self) -> None:
-        """The scheduler runs no turn now."""
+        """Clear the inline turn's mark at the end of a scheduler slice."""
         self._current.clear()
 
     def awaits(self, message: Envelope) -> Callable[[], None]:
-        """Mark a turn that goes on in a task, until the returned function is called."""
+        """Mark a turn that continues in a task, until the returned function is called."""
         slot = self._marks.take()
         slot.opened(key_of(message))
         self._open[slot] = None
@@ -114,7 +118,7 @@ class Suspects:
             self._marks.give_back(slot)
 
     def watch(self, suspect: Suspect, host: AgentHost, now: int) -> Watch | None:
-        """The watch under which a suspect's turn runs. None: it has to wait for another suspect."""
+        """Start watching a suspect's turn. Return None if it must wait for another suspect."""
         if not self._isolation.try_start(suspect.mark.message, now):
             return None
         if suspect.watch is not None:
@@ -141,7 +145,7 @@ class Suspects:
             self._newest = None
 
     def turn_over(self, suspect: Suspect, *, committed: bool) -> None:
-        """A watched turn has ended. After a failure the message stays a suspect, since its next attempt may go further."""
+        """End a watched turn. A failed message stays a suspect, since its next attempt may get further."""
         if committed:
             if self._remove(suspect):
                 self._marks.give_back(suspect.slot)
@@ -150,7 +154,7 @@ class Suspects:
             self._stopped(suspect, State.NOT_BEGUN)
 
     def put_aside(self, suspect: Suspect) -> None:
-        """A guilty message is a dead letter now, or has stopped its agent. If somebody retries it, it runs."""
+        """Retire a guilty message that was dead-lettered or stopped its agent. A manual retry will run it."""
         if self._remove(suspect):
             self._put_aside[suspect.slot] = set()
 
@@ -161,18 +165,18 @@ class Suspects:
         suspect.slot.set_state(State.ENDS)
 
     def cut(self, epoch: int) -> None:
-        """This epoch has all dead letters so far."""
+        """Record that this epoch contains all dead letters so far."""
         for epochs in self._put_aside.values():
             epochs.add(epoch)
 
     def committed(self, epoch: int) -> None:
-        """No restart brings back a message that is a dead letter in this epoch."""
+        """Release the marks of this epoch's dead letters, which no restart can bring back."""
         for slot in [slot for slot, epochs in self._put_aside.items() if epoch in epochs]:
             del self._put_aside[slot]
             self._marks.give_back(slot)
 
     def stop(self) -> None:
-        """This is no death, so open turns leave no marks."""
+        """Clear the marks of open turns for a graceful shutdown."""
         self._current.clear()
         for slot in list(self._open):
             self._closed(slot)
@@ -189,7 +193,7 @@ class Suspects:
         return suspect
 
     def _remove(self, suspect: Suspect) -> bool:
-        """Returns False if it was removed before."""
+        """Remove a suspect. Return False if it was already removed."""
         key = suspect.mark.message
         if self._suspects.get(key) is not suspect:
             return False
@@ -205,20 +209,20 @@ class Suspects:
 
 
 def _progress(host: AgentHost, message: Envelope) -> int:
-    """How far a message has come: the steps of its turn, or its commits if it has some."""
+    """Measure a message's progress: its commit count if it has committed, otherwise its journal length."""
     turn = host.turn
     commits = message.commits if turn is None else turn.envelope.commits
     return commits % NOT_COUNTED if commits else min(len(host.journals.get(message.id, ())), NOT_COUNTED - 1)
 
 
 def _only_waits(host: AgentHost) -> bool:
-    """Whether an agent's turn is in questions, calls or ``ctx.sleep``, and no step of it is at work."""
+    """Whether an agent's turn is in questions, calls or ``ctx.sleep``, and has no running step."""
     turn = host.turn
     return turn is not None and turn.context.run is not None and only_waits(turn.context)
 
 
 def key_of(message: Envelope) -> bytes:
-    """What names a message in all processes. Those for `on_start` and `on_restored` may have another id in each."""
+    """Return a message key that is stable across processes, unlike the ids for `on_start` and `on_restored`."""
     if not message.type.startswith(RESERVED_PREFIX):
         return message.id
     return blake3(f"{message.type}\0{message.target}".encode()).digest(length=MESSAGE_ID_BYTES)

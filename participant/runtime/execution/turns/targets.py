@@ -1,7 +1,7 @@
 """Checks the targets of messages while the turn that sends them still runs.
 
-A kind that the cluster does not know is refused, since it is most likely misspelt. Its participant may also just be
-late. So the refused turn is tried patiently (`participant.agents.failures.policies.decide`), and at once when the kind is there.
+An unknown agent kind is refused, since it is probably misspelled. But its participant may just be starting late, so the
+turn keeps being retried (`participant.agents.failures.policies.decide`), and immediately once the kind appears.
 """
 
 from __future__ import annotations
@@ -25,25 +25,25 @@ KINDS_NAMED_MAX = 20
 
 
 class TargetCheck(Part):
-    """Tells the agents of one participant to whom they can send.
+    """Validates the targets of one participant's outgoing messages.
 
     Args:
         program: The user's program.
-        router: Knows who is hosted, and holds the messages to those who are not.
-        wake: Lets an agent's turns run.
+        router: Knows which agents are hosted, and buffers messages for those that are not.
+        wake: Reschedules an agent.
     """
 
     def __init__(self, program: Program, router: Router, wake: Callable[[AgentId], None]) -> None:
         self._program = program
         self._router = router
         self._wake = wake
-        self._listed = tuple(class_of(each) for each in program.messages)
+        self._listed = tuple(class_of(message_type) for message_type in program.messages)
         self._hosts = program.roster.by_id
         self._refused: dict[AgentId, AgentId] = {}
-        """Sender -> the target that it was refused last."""
+        """Sender -> its most recently refused target."""
 
     def entered(self, effect: EnterTopology) -> None:
-        """See `Part`. Targets are checked anew, and turns run again whose target has come."""
+        """Clear the cached checks, and retry the turns whose target has become available."""
         del effect
         for host in self._hosts.values():
             host.targets.clear()
@@ -60,7 +60,10 @@ class TargetCheck(Part):
             host.check_target = check
 
     def check(self, sender: AgentId, target: AgentId, message: object) -> bool:
-        """See `ContextHost.check_target`. A blocking handler calls this from its thread."""
+        """Return whether the target is reachable now. Raises `NoHost` if the message may not wait for it.
+
+        A blocking handler calls this from its thread.
+        """
         router = self._router
         if router.reaches(target):
             return True

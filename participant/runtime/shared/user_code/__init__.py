@@ -1,1 +1,1 @@
-"""Stands between a program's code and the process: its hooks, exits, threads and tracebacks, and who caused a death."""
+"""Isolates the process from user code: hooks, ``sys.exit``, thread pools, tracebacks and crash attribution."""

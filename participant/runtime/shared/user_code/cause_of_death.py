@@ -1,7 +1,7 @@
-"""Tells a process that crashed or ran out of memory from one that somebody killed.
+"""Determines whether the previous process crashed, ran out of memory, or was killed externally.
 
-Both end without a word. But the kernel counts the processes that it kills for memory, and `faulthandler` writes to a file
-at a segfault or an abort. Only a process that has suspect messages prepares for this.
+None of these leaves a log entry. But the kernel counts OOM kills, and `faulthandler` writes to a file on a segfault or
+abort. This is set up only while some message is suspected of crashing the process.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _SHOWN_CHARS_MAX: Final = 4_000
 
 
 class CauseOfDeath:
-    """The file for the last words of this process, in the participant's own folder."""
+    """Manages the crash file in the participant's folder: the OOM kill count, followed by any fault dump."""
 
     def __init__(self, folder: Path) -> None:
         self._path = folder / FILE
@@ -33,26 +33,27 @@ class CauseOfDeath:
         self.previous = UNKNOWN
         """What is known about the death of the previous process."""
         with suppress(OSError):
-            counted, _, words = read_small(self._path).decode(errors="replace").partition("\n")
+            oom_kills, _, dump = read_small(self._path).decode(errors="replace").partition("\n")
             self._path.unlink()
-            self.previous = CRASHED if words or counted != _memory_kills() else KILLED
-            if words:
-                log.warning("the process before this one has crashed: %s", words[:_SHOWN_CHARS_MAX])
+            self.previous = CRASHED if dump or oom_kills != _memory_kills() else KILLED
+            if dump:
+                log.warning("the previous process crashed: %s", dump[:_SHOWN_CHARS_MAX])
 
     def prepare(self) -> None:
-        """Let the next process know how this one has died. If that is not possible, the cause is unknown."""
-        counted = _memory_kills()
-        if counted is None or faulthandler.is_enabled():
+        """Create the crash file for the next process to read. If that fails, the cause will be unknown."""
+        oom_kills = _memory_kills()
+        if oom_kills is None or faulthandler.is_enabled():
             return
         with suppress(OSError):
             self._handle = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-            os.write(self._handle, f"{counted}\n".encode())
+            os.write(self._handle, f"{oom_kills}\n".encode())
             keep_from_children(self._handle)  # the crash of a forked child is not this process's
             faulthandler.enable(self._handle)
 
     def close(self) -> None:
-        """No verdict depends on the death of this process any more."""
-        handle, self._handle = self._handle, None
+        """Remove the crash file once no message is under suspicion."""
+        handle = self._handle
+        self._handle = None
         if handle is not None:
             faulthandler.disable()
             os.close(handle)
@@ -61,7 +62,7 @@ class CauseOfDeath:
 
 
 def _memory_kills() -> str | None:
-    """The kernel's line that says how many processes it has killed for memory; None: the system does not tell."""
+    """Return the kernel's OOM kill counter line, or None if it is unavailable."""
     try:
         return next((line for line in _COUNTERS.read_text().splitlines() if line.startswith("oom_kill ")), None)
     except OSError:

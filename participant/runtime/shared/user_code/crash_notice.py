@@ -1,4 +1,4 @@
-"""Tells a new program, in one log line, that a crash would park its tools or repeat its nodes."""
+"""Warns a new program that a crash would leave its tools waiting for an operator, or repeat its graph nodes."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ log = logging.getLogger("cleancut.adapters")
 
 
 def log_crash_notice(classes: Iterable[type[Agent]]) -> None:
-    """Log the line, unless these kinds have no nodes and all their tools have rules."""
+    """Log the warning, unless these classes have no graph nodes and all their tools have a ``cut_off=`` rule."""
     try:
         listings = [cls.__cleancut_interruptions__() for cls in classes]
     except Exception:  # advice must not prevent a start

@@ -1,7 +1,7 @@
 """Keeps turns from using up the threads that the participant needs for its disk and for looking up names.
 
-``asyncio.to_thread`` uses the loop's default pool, which has as few as five threads. If one handler's tools hung in all of
-them, no other agent could take a step, and no log could be cut short.
+``asyncio.to_thread`` uses the loop's default pool, which has as few as five threads. If one handler's tools hung in all
+of them, no other agent could take a step, and no log could be cut short.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Turns ``sys.exit`` in a turn's code into an ordinary error, so that it fails one message and not the process.
+"""Converts ``sys.exit`` in a handler into an ordinary error, so that it fails one message and not the process.
 
-Tools call it without meaning the process: argparse and click do on bad arguments. Two exits do mean it, and pass: that of
-a signal handler, which Python runs in the middle of whatever code it finds, and that of a forked child.
+Libraries such as argparse and click call it on bad arguments. Two kinds of exit are passed through: one from a signal
+handler, which Python runs in the middle of arbitrary code, and one in a forked child.
 """
 
 from __future__ import annotations
@@ -18,19 +18,19 @@ if TYPE_CHECKING:
 
 
 class ExitCalled(RuntimeError):
-    """Code of a turn has called ``sys.exit``. Its cause is the `SystemExit`."""
+    """Code in a turn called ``sys.exit``. ``__cause__`` is the `SystemExit`."""
 
 
 EXITS: Final = (SystemExit, BaseExceptionGroup)
-"""What to catch for `contained`. A task group of anyio puts the exit of its body into a group."""
+"""The exceptions to catch and pass to `contained`. An anyio task group wraps `SystemExit` in a group."""
 
 
 def contained(error: SystemExit | BaseExceptionGroup[BaseException]) -> ExitCalled:
-    """The error to raise in place of one that was caught.
+    """Return the ordinary error to raise in place of a caught exit.
 
     Raises:
-        SystemExit: The same one, if it is meant for the process.
-        BaseExceptionGroup: The same one, if it has no exit, or something else that is no `Exception`.
+        SystemExit: Re-raised if the process really should exit.
+        BaseExceptionGroup: Re-raised if it contains no exit, or also contains another non-`Exception`.
     """
     if isinstance(error, BaseExceptionGroup):
         exits, others = error.split(SystemExit)
@@ -40,9 +40,9 @@ def contained(error: SystemExit | BaseExceptionGroup[BaseException]) -> ExitCall
     trace = list(traceback.walk_tb(error.__traceback__))
     if _in_forked_child() or _from_signal_handler([frame for frame, _ in trace]):
         raise error
-    places = [f"{frame.f_code.co_qualname} ({frame.f_code.co_filename}:{line})" for frame, line in trace[-1:]]
-    place = places[0] if places else "a group of errors"
-    failure = ExitCalled(f"SystemExit({error.code!r:.200}) in {place}; a turn cannot end the process")
+    locations = [f"{frame.f_code.co_qualname} ({frame.f_code.co_filename}:{line})" for frame, line in trace[-1:]]
+    location = locations[0] if locations else "a group of errors"
+    failure = ExitCalled(f"SystemExit({error.code!r:.200}) in {location}; a turn cannot end the process")
     failure.__cause__ = error
     return failure
 
@@ -57,10 +57,12 @@ def _in_forked_child() -> bool:
 
 
 def _from_signal_handler(frames: list[FrameType]) -> bool:
-    """A handler is known by its code, or, if it is wrapped or has removed itself, by getting its caller's frame."""
+    """Detect a signal handler by its code or, if it is wrapped or uninstalled, by its ``frame`` argument."""
     handlers = [getattr(signal.getsignal(number), "__code__", None) for number in signal.valid_signals()]
     for caller, frame in pairwise(frames):
-        given = [each for value in frame.f_locals.values() for each in (value if type(value) is tuple else (value,))]
-        if frame.f_code in handlers or any(each is caller for each in given):
+        arguments = [
+            item for value in frame.f_locals.values() for item in (value if type(value) is tuple else (value,))
+        ]
+        if frame.f_code in handlers or any(argument is caller for argument in arguments):
             return True
     return False

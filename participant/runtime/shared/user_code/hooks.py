@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("cleancut.participant.hooks")
 
 WAITS: Final[ContextVar[Hooks | None]] = ContextVar("cleancut hooks of waits", default=None)
-"""Set in each turn of a participant that has such hooks."""
+"""Set in every turn if the participant has ``wait`` hooks."""
 
 
 class _Method(NamedTuple):
@@ -53,6 +53,8 @@ class _Method(NamedTuple):
 
 
 class Waited(Protocol):
+    """The operation being awaited: a step or question (`call`), a call to an agent (`request`), or a sleep."""
+
     call: Call | None
     request: Envelope | None
 
@@ -64,7 +66,7 @@ class Hooks(Part):
     """The hooks of one participant.
 
     Raises:
-        ConfigError: One of them is no hook.
+        ConfigError: An item is not a valid hook.
     """
 
     def __init__(self, hooks: object = ()) -> None:
@@ -73,19 +75,21 @@ class Hooks(Part):
         self._of_waits: list[_Method] = []
         self._of_threads: list[_Method] = []
         self.instead: Callable[..., Callable[..., Any]] | None = None
-        """Gives what is called in place of a step's function (`participant.testing.stand_ins`)."""
+        """In tests, returns the fake to call in place of a step's function (`participant.testing.stand_ins`)."""
         for hook in listed_hooks(hooks):
             if hasattr(type(hook), "__cleancut_instead__"):
                 self.instead = cast("Any", hook).__cleancut_instead__
                 continue
             if isinstance(hook, type):
-                raise ConfigError("hooks", f"{hook.__name__} is a class; give an object: {hook.__name__}()")
-            turn, step, wait = _method(hook, "turn"), _method(hook, "step"), _method(hook, "wait")
+                raise ConfigError("hooks", f"{hook.__name__} is a class; pass an instance: {hook.__name__}()")
+            turn = _method(hook, "turn")
+            step = _method(hook, "step")
+            wait = _method(hook, "wait")
             # A hook may have an attribute of this name that is meant for something else.
             thread = _method(hook, "in_thread") if callable(getattr(hook, "in_thread", None)) else []
             if not (turn or step or wait or thread):
                 raise ConfigError(
-                    "hooks", f"{hook!r} has neither a method turn nor a method step, nor wait or in_thread"
+                    "hooks", f"{hook!r} must define at least one of the methods turn, step, wait and in_thread"
                 )
             self.of_turns += turn
             self.of_steps += step
@@ -96,7 +100,7 @@ class Hooks(Part):
         if self._of_threads:
             self.of_turns.append(_Method("threads", lambda turn: nullcontext(self.bind(turn.agent, turn.handler))))
         self.incarnation: Callable[[], int] = int
-        """The participant sets it."""
+        """Returns the current incarnation. Set by the participant."""
         self._open: dict[Turn, _Entered] = {}
         self._errors: Counter[str] = Counter()
 
@@ -106,8 +110,9 @@ class Hooks(Part):
     # --- turns --------------------------------------------------------------------------------------------------------
 
     def start(self, turn: Turn) -> Coroutine[Any, Any, None] | None:
-        """As `Turn.start`, inside of the hooks. Give a coroutine that it returns to `finish`."""
-        context, host = turn.context, cast("AgentHost", turn.context.host)
+        """Enter the turn hooks and call `Turn.start`. If that returns a coroutine, pass it to `finish`."""
+        context = turn.context
+        host = cast("AgentHost", turn.context.host)
         info = TurnInfo(
             agent=context.self_id,
             handler=turn.handler_name,
@@ -127,16 +132,16 @@ class Hooks(Part):
         self._open[turn] = self._enter(self.of_turns, info)
         context.carried = _in_new_span(context.carried, before)
         try:
-            rest = turn.start()
+            coroutine = turn.start()
         except BaseException as error:
             self.end(turn, error)
             raise
-        if rest is None:
+        if coroutine is None:
             self.end(turn, None)
-        return rest
+        return coroutine
 
     async def finish(self, turn: Turn, rest: Awaitable[None]) -> None:
-        """Await the rest of a handler, and leave the hooks."""
+        """Await the rest of a handler, and exit the hooks."""
         try:
             await rest
         except BaseException as error:
@@ -145,22 +150,24 @@ class Hooks(Part):
         self.end(turn, None)
 
     def end(self, turn: Turn, error: BaseException | None) -> None:
-        """Leave the hooks of a turn, unless that was done. Call this with the turn's context variables."""
+        """Exit a turn's hooks. Idempotent. Call this with the turn's context variables."""
         if turn.context.closed and not isinstance(error, asyncio.CancelledError):
-            error = asyncio.CancelledError()  # it was abandoned, so what the handler made of that does not count
+            error = asyncio.CancelledError()  # the turn was abandoned, so the handler's outcome is irrelevant
         self._leave(self._open.pop(turn, []), turn.context.self_id, error)
 
     # --- steps --------------------------------------------------------------------------------------------------------
 
     def step(self, info: StepInfo) -> AbstractContextManager[None]:
-        """The hooks around one call."""
+        """Return a context manager that runs the step hooks around one attempt."""
         return self._around(self.of_steps, info)
 
     # --- waits --------------------------------------------------------------------------------------------------------
 
     async def wait(self, agent: str, begun: Waited, work: Callable[[], Awaitable[Any]], *, again: bool) -> Any:  # noqa: ANN401 - the wait's own
-        """Do a step, call or question inside of the hooks."""
-        call, request, before = begun.call, begun.request, current_trace()
+        """Await a step, call or question inside the wait hooks. `again` is set during replay."""
+        call = begun.call
+        request = begun.request
+        before = current_trace()
         if request is not None:
             info = WaitInfo(agent=agent, kind="call", name=request.type, target=request.target, again=again)
         elif call is not None:
@@ -189,7 +196,7 @@ class Hooks(Part):
         self._leave(entered, agent, None)
         return result
 
-    # --- inside -------------------------------------------------------------------------------------------------------
+    # --- internals ----------------------------------------------------------------------------------------------------
 
     @contextmanager
     def _around(self, methods: list[_Method], info: StepInfo | WaitInfo) -> Iterator[None]:
@@ -207,7 +214,7 @@ class Hooks(Part):
             try:
                 manager = call(info)
                 if not hasattr(manager, "__exit__"):
-                    raise TypeError(f"it returned {manager!r}, which is no context manager")  # noqa: TRY301 - as its own errors
+                    raise TypeError(f"it returned {manager!r}, which is not a context manager")  # noqa: TRY301 - logged below
                 manager.__enter__()
             except (Exception, asyncio.CancelledError, SystemExit) as failure:  # noqa: BLE001 - the user's code
                 self._failed(name, info.agent, failure)
@@ -230,36 +237,35 @@ class Hooks(Part):
         if isinstance(error, SystemExit):
             error = contained(error)
         count = self._errors[name] = self._errors[name] + 1
-        # A broken hook fails in each turn. The 1st, 10th, 100th error and so on say enough.
+        # A broken hook fails in each turn. The 1st, 10th, 100th error and so on are logged.
         if str(count).rstrip("0") == "1":
-            log.error(
-                "hook %s has raised (error %d of it); agent %s goes on without it", name, count, agent, exc_info=error
-            )
+            log.error("hook %s failed (failure %d); agent %s continues without it", name, count, agent, exc_info=error)
 
 
 def _in_new_span(headers: Headers, before: dict[str, str]) -> Headers:
-    """If a hook has begun a span of OpenTelemetry, that is the parent of what is sent."""
+    """If a hook started an OpenTelemetry span, make it the trace parent in the outgoing headers."""
     now = current_trace()
     return (*without_trace(headers), *now.items()) if now and now != before else headers
 
 
 def listed_hooks(hooks: object) -> tuple[Any, ...]:
-    """The setting ``hooks``. Raises `ConfigError`."""
+    """Validate the ``hooks`` setting. Raises `ConfigError`."""
     if not isinstance(hooks, Iterable) or isinstance(hooks, str):
-        raise ConfigError("hooks", f"{hooks!r} is no list; write hooks=[...]")
+        raise ConfigError("hooks", f"{hooks!r} is not a list; write hooks=[...]")
     return tuple(hooks)
 
 
 def _method(hook: object, name: str) -> list[_Method]:
-    """A hook's method of this name, if it has one of its own."""
+    """Return the named method as a one-item list, or an empty list if the hook does not override it."""
     method = getattr(hook, name, None)
     if method is None or getattr(method, "__func__", None) is getattr(Hook, name):
         return []
-    shown, written = f"{type(hook).__name__}.{name}", inspect.unwrap(method)
+    label = f"{type(hook).__name__}.{name}"
+    unwrapped = inspect.unwrap(method)
     if not callable(method):
-        raise ConfigError("hooks", f"{shown} is no method")
-    if inspect.iscoroutinefunction(written) or inspect.isasyncgenfunction(written):
-        raise ConfigError("hooks", f"{shown} is async, and a hook cannot await; write a plain def with @contextmanager")
+        raise ConfigError("hooks", f"{label} is not a method")
+    if inspect.iscoroutinefunction(unwrapped) or inspect.isasyncgenfunction(unwrapped):
+        raise ConfigError("hooks", f"{label} is async, and a hook cannot await; write a plain def with @contextmanager")
     if inspect.isgeneratorfunction(method):
-        raise ConfigError("hooks", f"{shown} yields; put @contextlib.contextmanager above it")
-    return [_Method(shown, method)]
+        raise ConfigError("hooks", f"{label} yields; put @contextlib.contextmanager above it")
+    return [_Method(label, method)]

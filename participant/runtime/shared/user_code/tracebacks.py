@@ -1,4 +1,4 @@
-"""The traceback that a dead letter keeps: the frames of the program and its libraries, named as they are imported."""
+"""Formats the traceback stored with a dead letter, without Cleancut's own frames."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ _GAP: Final = "\n  ...\n"
 
 
 def traceback_of(error: BaseException) -> str:
-    """With its causes. It is the same wherever the program is installed."""
+    """Format an error and its causes. Paths are relative to `sys.path`, so the install location does not matter."""
     try:
-        whole = TracebackException.from_exception(error, compact=True)
-        waiting = [whole]
-        while waiting:
-            each = waiting.pop()
-            waiting += filter(None, (each.__cause__, each.__context__, *(each.exceptions or ())))
-            each.stack[:] = [frame for frame in each.stack if not frame.filename.startswith(_OURS)]
-        text = "".join(whole.format()).rstrip()
+        root = TracebackException.from_exception(error, compact=True)
+        pending = [root]
+        while pending:
+            current = pending.pop()
+            pending += filter(None, (current.__cause__, current.__context__, *(current.exceptions or ())))
+            current.stack[:] = [frame for frame in current.stack if not frame.filename.startswith(_OURS)]
+        text = "".join(root.format()).rstrip()
     except Exception:  # noqa: BLE001 - the attributes of a user's error may raise anything
         text = describe(error)
     for folder in sorted(filter(None, map(str, sys.path)), key=len, reverse=True):

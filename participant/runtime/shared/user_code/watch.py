@@ -1,4 +1,7 @@
-"""Keeps the mark of a suspect's turn current: whether the turn is running, and how many steps it has finished."""
+"""Tracks whether a turn is running or only waiting, for a message that is suspected of crashing the process.
+
+The state is persisted, so that the next process blames a crash only on turns that were running.
+"""
 
 from __future__ import annotations
 
