@@ -59,6 +59,7 @@ ASKED_FOR: Final = (
     "cancels",
     "sub-agents",
     "any-order",
+    "token-retries",
     "sooner",
     "mixed",
     "mixed-unchanged",

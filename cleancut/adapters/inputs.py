@@ -7,20 +7,22 @@ from __future__ import annotations
 import json
 import textwrap
 from collections.abc import Hashable, Iterator, Mapping
+from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import is_dataclass
 from datetime import date, datetime
 from decimal import Decimal
 from enum import Enum
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import islice
 from pathlib import PurePath
-from types import MemberDescriptorType
+from types import FunctionType, MemberDescriptorType, MethodType, ModuleType
 from typing import Any, Final, NamedTuple, cast
 from uuid import NAMESPACE_OID, UUID, uuid5
 
 from blake3 import blake3
 
+from cleancut.adapters.pinned import captured_by, is_cleancut_object, is_framework_object, prompts_and_functions
 from cleancut.adapters.recording.requests import timeless
 from cleancut.adapters.turns import Work, awaited, setting
 from cleancut.adapters.values import is_of_the_program
@@ -35,6 +37,9 @@ _ENDS: Final = 16
 """Of a longer list, so many items count at each end. A long conversation must cost no more than a short one."""
 _VALUES_MAX: Final = 2_000
 _DEPTH_MAX: Final = 8
+_CLOSURE_DEPTH_MAX: Final = 3
+_CREDENTIALS: Final = ("api_key", "token", "secret", "password")
+"""Suffixes of attributes that may differ in each process."""
 _PREVIEW_CHARS: Final = 1_000
 _SCALARS: Final = (str, bytes, int, float, Decimal, UUID, date, Enum, PurePath)
 _SAYS: Final = ("content", "parts", "url", "data", "file_id")
@@ -52,9 +57,12 @@ class Input(NamedTuple):
 
     exact: str
     topic: str
+    settings: bytes
+    shown_settings: str = ""
+    """The system prompts, for operators. Closures and objects are not shown, since they may hold secrets."""
 
 
-def input_of(main: object, *also: object, subject: object = None, whole: bool = False) -> Input:
+def input_of(main: object, *also: object, subject: object = None, whole: bool = False, agent: object = None) -> Input:
     """Digest the input of a call.
 
     Args:
@@ -62,11 +70,69 @@ def input_of(main: object, *also: object, subject: object = None, whole: bool = 
         also: Counts in the exact digest, such as the model's name and all messages.
         subject: Counts in the topic, without its system messages.
         whole: The topic includes the program's objects and the middle of long lists.
+        agent: The agent or the graph nodes to run. Their prompts and closures count in the settings.
     """
     exact = timeless(f"{_text(main)}\n{_text(also)}", datetime.now().astimezone())
     # The topic keeps every time of day. A fixed timestamp stops being the current time, which changes `exact`.
-    topic = f"{_text(main, whole=whole)}\n{_text(subject, whole=whole, system=False)}"
-    return Input(exact, blake3(topic.encode(errors="surrogatepass")).hexdigest(length=12))
+    omitted: list[object] = []
+    topic = f"{_text(main, whole=whole)}\n{_text(subject, whole=whole, omitted=omitted)}"
+    settings = [*omitted, *prompts_and_functions(agent)]
+    prompts = [value for value in settings if type(value) is str or _is_system_message(value)]
+    return Input(
+        exact,
+        blake3(topic.encode(errors="surrogatepass")).hexdigest(length=12),
+        _settings_digest(settings),
+        _text(prompts),
+    )
+
+
+def _settings_digest(values: list[object]) -> bytes:
+    texts = (text for value in values for text in _identity(value, _CLOSURE_DEPTH_MAX))
+    text = "\n".join(islice(texts, _VALUES_MAX))
+    if not text:
+        return b""
+    return blake3(timeless(text, datetime.now().astimezone()).encode()).digest(length=8)
+
+
+def _identity(value: Any, depth: int) -> Iterator[str]:
+    """Yield the texts that identify a setting. Lists and most dict entries are skipped, since tools modify them."""
+    parts: list[object] = []
+    cls = type(value)
+    if issubclass(cls, _SCALARS) or _is_system_message(value):
+        yield _text(value)
+    elif cls is FunctionType:
+        parts = captured_by(value)
+    elif cls is MethodType:
+        parts = [value.__self__]
+    elif cls is partial:
+        parts = [value.func, *value.args, *value.keywords.values()]
+    elif issubclass(cls, tuple):
+        parts = list(value)
+    elif issubclass(cls, dict):
+        parts = [value[key] for key in sorted(value, key=str) if f"_{key}".endswith(("_id", "_name"))]
+    elif is_framework_object(value):
+        parts = prompts_and_functions(value)
+    elif issubclass(cls, type | ModuleType) or is_cleancut_object(value):
+        return
+    elif cls.__hash__ not in (None, object.__hash__) and cls.__str__ is not object.__str__:
+        # A value type, such as a URL or a database id, often has only private attributes.
+        with suppress(Exception):
+            yield str(value)
+    else:
+        fields = _identifying_fields(value)
+        parts = [fields[name] for name in sorted(fields) if not name.endswith(_CREDENTIALS)]
+    if depth:
+        for part in parts:
+            yield from _identity(part, depth - 1)
+
+
+def _identifying_fields(value: object) -> dict[str, Any]:
+    """Return an object's public strings and ids. Its counters and lists change with use, so they do not identify it."""
+    return {
+        name: field
+        for name, field in list(_fields(value).items())
+        if not name.startswith("_") and (isinstance(field, str | UUID) or f"_{name}".endswith("_id"))
+    }
 
 
 def stay_awake_in_step() -> None:
@@ -93,41 +159,38 @@ def _is_system_message(value: object) -> bool:
             return type(value).__name__ in {"SystemMessage", "SystemPromptPart"}
 
 
-def _text(value: object, *, whole: bool = False, system: bool = True) -> str:
-    return "\n".join(islice(_texts(value, _DEPTH_MAX, whole=whole, system=system), _VALUES_MAX))
+def _text(value: object, *, whole: bool = False, omitted: list[object] | None = None) -> str:
+    return "\n".join(islice(_texts(value, _DEPTH_MAX, whole=whole, omitted=omitted), _VALUES_MAX))
 
 
-def _texts(value: Any, depth: int, *, whole: bool = False, system: bool = True) -> Iterator[str]:
+def _texts(value: Any, depth: int, *, whole: bool = False, omitted: list[object] | None = None) -> Iterator[str]:
     """A message counts only by what it says. With `whole`, the program's other objects and the middle of lists count, too."""
     sort = _sort_of(cast("Hashable", type(value)))
     yield blake3(value).hexdigest() if type(value) is bytes else str(value) if sort == "scalar" else ""
     if not depth or sort == "scalar" or (sort in {"dict", "set"} and len(value) > _VALUES_MAX):
         return
     if sort == "list":
-        if not system and isinstance(value, list):
+        if omitted is not None and isinstance(value, list):
+            omitted.extend(filter(_is_system_message, value))
             value = [item for item in value if not _is_system_message(item)]
         for each in value if whole or len(value) <= 2 * _ENDS else (len(value), *value[:_ENDS], *value[-_ENDS:]):
-            yield from _texts(each, depth - 1, whole=whole, system=system)
+            yield from _texts(each, depth - 1, whole=whole, omitted=omitted)
     elif sort == "set":
         yield from sorted(str(each) for each in value if isinstance(each, _SCALARS))
     elif sort == "dict":
         if is_message_dict(value):  # LangGraph gives it a random id
             value = {key: item for key, item in value.items() if key != "id"}
         for pair in sorted(value.items(), key=lambda each: str(each[0])):
-            yield from _texts(pair, depth, whole=whole, system=system)
+            yield from _texts(pair, depth, whole=whole, omitted=omitted)
     elif sort == "message":
         fields = _fields(value)
-        yield from _texts([fields[name] for name in _SAYS if name in fields], depth, whole=whole, system=system)
+        yield from _texts([fields[name] for name in _SAYS if name in fields], depth, whole=whole, omitted=omitted)
     elif sort == "record":
-        yield from _texts(_fields(value), depth - 1, whole=whole, system=system)
+        yield from _texts(_fields(value), depth - 1, whole=whole, omitted=omitted)
     elif whole and is_of_the_program(type(value)):
-        # Its counters and lists change as it is used, so they do not say which object it is.
-        known = [
-            (name, each)
-            for name, each in [*_fields(value).items()]
-            if isinstance(each, str | UUID) or f"_{name}".endswith("_id")
-        ]
-        yield from _texts({name: each for name, each in known if not name.startswith("_")}, depth - 1)
+        yield from _texts(_identifying_fields(value), depth - 1)
+    elif whole and omitted is not None:
+        omitted.append(value)
 
 
 @lru_cache(1024)
@@ -147,10 +210,13 @@ def _fields(value: Any) -> Mapping[str, Any]:
     return {each.__name__: getattr(value, each.__name__, None) for each in slots}
 
 
-def _preview(value: object) -> str:
-    """The start of an input, for operators. No word is cut, so that a secret is still recognized and hidden."""
-    text = textwrap.shorten(_text(value)[:_PREVIEW_CHARS], _SHOWN_CHARS, break_long_words=False, break_on_hyphens=False)
-    return f"({text!r})"
+def _preview(main: object, system_prompts: str) -> str:
+    """Return the start of an input, for operators. No word is cut, so that a secret is still recognized and hidden."""
+    prompt, system = (
+        textwrap.shorten(text[:_PREVIEW_CHARS], _SHOWN_CHARS, break_long_words=False, break_on_hyphens=False)
+        for text in (_text(main), system_prompts)
+    )
+    return f"({prompt!r}, system={system!r})" if system else f"({prompt!r})"
 
 
 class _Name(Work):
@@ -178,6 +244,7 @@ class Naming:
         *also: object,
         subject: object = None,
         settings: object = None,
+        agent: object = None,
         recorded: bool = False,
         blocks: bool = False,
         secret: bool = False,
@@ -189,6 +256,7 @@ class Naming:
             also: As for `input_of`.
             subject: What the run is about, besides `main`. Default: `also`.
             settings: They distinguish runs that are otherwise equal. A deploy may change those outside `subject`.
+            agent: As for `input_of`.
             recorded: The input comes straight from recorded state, so sleep cannot change it.
             blocks: The caller is a thread.
             secret: Operators must not see `main`.
@@ -199,12 +267,15 @@ class Naming:
             subject = also
         if not recorded:
             stay_awake_in_step()
-        given = input_of(main, *also, subject=subject, whole=True)
+        given = input_of(main, *also, subject=subject, whole=True, agent=None if recorded else agent)
         memo = json.dumps(self.memo) if self.memo else ""
-        shown = "()" if secret else _preview(main)
-        function = _Name(lambda: memo, shown=shown, topic=given.topic).drawn
+        shown = "()" if secret else _preview(main, given.shown_settings)
+        function = _Name(lambda: memo, shown=shown, topic=given.topic, settings=given.settings).drawn
         texts = (_text(each, whole=True) for each in (main, *also, settings))
         whole = timeless("\n".join([given.exact, *texts]), datetime.now().astimezone())
+        turn_run: Any = cast("InnerContext", self._context).top.run
+        if not turn_run.has_unversioned_records():  # releases before 0.4.0 recorded intents without the settings
+            whole += given.settings.hex()
         self._warn_of_twins(whole)
         options: dict[str, Any] = {"name": self._step, "repeatable": True, "intent": whole, "diverged": "replay"}
         with setting(LANE, self._lane):

@@ -79,7 +79,8 @@ class _Request(Work):
     def __init__(
         self, run: Callable[[], Any], name: str, codec: Codec | None, retry: Retry | None, asked: str, about: object
     ) -> None:
-        super().__init__(run, shown=shown_request(asked), topic=about.topic if isinstance(about, Input) else "")
+        digests = about if isinstance(about, Input) else Input("", "", b"")
+        super().__init__(run, shown=shown_request(asked), topic=digests.topic, settings=digests.settings)
         self._given, self._attempts = retry, 0
         # A copy for this step alone, which looks at it after each error.
         self._retry = retry and msgspec.structs.replace(retry)

@@ -57,6 +57,7 @@ class Work:
         function: The program's own function behind it, whose module is part of the step's code version.
         shown: What people see in place of the step's arguments, if those are only ids.
         topic: Of a repeatable step that is known by its input (`cleancut.adapters.inputs`).
+        settings: The digest of such a step's settings.
     """
 
     __cleancut_catches_up__ = True
@@ -71,7 +72,9 @@ class Work:
         function: Callable[..., Any] | None = None,
         shown: str | None = None,
         topic: str = "",
+        settings: bytes = b"",
     ) -> None:
+        self.__cleancut_settings__ = settings
         self.__cleancut_by_input__ = bool(topic)
         self.__cleancut_shown__ = shown
         self._run = run

@@ -39,6 +39,7 @@ from cleancut.adapters import (
     verdict,
     watch_model_calls,
 )
+from cleancut.adapters.pinned import program_of
 from cleancut.adapters.settings import Configure, options_for
 from cleancut.adapters.transcript import Answer
 from cleancut.adapters.turns import setting
@@ -380,7 +381,7 @@ class GraphAgent(Conversation):
         return list_graph(cls.graph, ToolRules(cls.cut_off)) if hasattr(cls, "graph") else None
 
     def __cleancut_program__(self) -> tuple[object, ...]:
-        return type(self), *_node_functions(self._app)
+        return type(self), *_node_functions(self._app), *program_of(self._app)
 
     @handler(read_only=True)
     async def _on_get_state(self, ctx: Context, get: GetState) -> Any:

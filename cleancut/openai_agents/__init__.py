@@ -17,6 +17,7 @@ if _found and _found.origin and not os.path.isfile(os.path.join(os.path.dirname(
 from cleancut.openai_agents.pinned import FRAMEWORK  # noqa: E402 - it imports the SDK
 
 with FRAMEWORK.importing():
+    from cleancut.openai_agents.approvals import nested_approvals
     from cleancut.openai_agents.conversation import kind, run, run_streamed
 
-__all__ = ["kind", "run", "run_streamed"]
+__all__ = ["kind", "nested_approvals", "run", "run_streamed"]

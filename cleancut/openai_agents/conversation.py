@@ -14,6 +14,7 @@ import agents
 
 from cleancut.adapters import NOT_MADE, UNKNOWN, Answer, Conversation, CutOff, Say, ToolRules, in_turn, refusal, verdict
 from cleancut.adapters.models import noted_failure
+from cleancut.adapters.pinned import program_of
 from cleancut.adapters.recording.clients import watch_model_calls
 from cleancut.adapters.settings import Configure, options_for
 from cleancut.adapters.turns import setting
@@ -156,6 +157,9 @@ def kind(
         speaker = value(str, default="")
         changed = keyed(str, bytes)
         """Attributes of the context."""
+
+        def __cleancut_program__(self) -> tuple[object, ...]:
+            return type(self), *program_of(agent)
 
         @classmethod
         def __cleancut_interruptions__(cls) -> Interruptions | None:

@@ -14,8 +14,6 @@ import hashlib
 import inspect
 import json
 import marshal
-import sys
-import traceback
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
@@ -34,13 +32,15 @@ from cleancut.adapters.inputs import Naming
 from cleancut.adapters.models import can_stream, in_client
 from cleancut.adapters.nested import nested_runs, own_transcript
 from cleancut.adapters.recording.shown import asked
+from cleancut.adapters.recording.streams import metered
 from cleancut.adapters.second_call import run_has_ended
 from cleancut.adapters.tools import is_plain
 from cleancut.adapters.turns import setting
 from cleancut.adapters.values import Changes, packed, stay_awake, unpacked
 from cleancut.openai_agents import pinned
+from cleancut.openai_agents.approvals import APPROVALS, caller_handles_approvals
 from cleancut.openai_agents.items import call_of, dumped, events_of, text_of, waits
-from participant import current, report_usage
+from participant import current
 from participant.state.warn_once import warn_once
 from protocol.history.records import without_type
 
@@ -151,7 +151,13 @@ def _begun(agent: agents.Agent[Any], given: Any, options: dict[str, Any]) -> Ite
         if inside == "step":
             main = given[-1:] if isinstance(given, list) else given
             run.naming = partial(
-                Naming("run").name, main, agent.name, given, options.get("context"), settings=agent.instructions
+                Naming("run").name,
+                main,
+                agent.name,
+                given,
+                options.get("context"),
+                settings=agent.instructions,
+                agent=agent,
             )
         try:
             check(team(agent, tools=True), run.rules, options)
@@ -164,21 +170,13 @@ def _begun(agent: agents.Agent[Any], given: Any, options: dict[str, Any]) -> Ite
         yield run
 
 
-def _takes_approvals() -> bool:
-    """Whether the code that has begun this run looks at its interruptions. Then it has a policy of its own for them."""
-    # The first three frames are this function, `_runner` and its patch.
-    for frame, _ in traceback.walk_stack(sys._getframe(3)):  # noqa: SLF001
-        package: str = frame.f_globals.get("__name__", "").partition(".")[0]
-        if package == "cleancut" or (package != "agents" and "interruptions" in frame.f_code.co_names):
-            return package != "cleancut"
-    return False
-
-
 async def _runner(original: Any, runner: Any, starting_agent: Any, input: Any, **options: Any) -> Any:  # noqa: A002
     agent = starting_agent
     given = input
     outer = RUN.get()
-    with _begun(agent, given, options) as run:
+    declared = APPROVALS.get()
+    # A declaration applies to this run, and not to the runs that its tools start.
+    with _begun(agent, given, options) as run, setting(APPROVALS, None):
         if run is None:
             await run_has_ended(recorded=False)
         while True:
@@ -186,7 +184,7 @@ async def _runner(original: Any, runner: Any, starting_agent: Any, input: Any, *
             if run is None:
                 return result
             run.see(dumped(each.raw_item) for each in result.new_items if run.open)
-            if not result.interruptions or (outer and outer.around == "agent") or _takes_approvals():
+            if not result.interruptions or (outer and outer.around == "agent") or caller_handles_approvals(declared):
                 await run_has_ended()
                 return result
             given = result.to_state()
@@ -260,10 +258,10 @@ class _Model:
 
         async def recorded() -> Any:
             """Only what the runner reads. A whole response repeats the instructions and all tools."""
-            with in_client(self._model), nested_runs(run.rules):
+            with metered() as meter, in_client(self._model), nested_runs(run.rules):
                 response_id, output, usage = await request()
             if usage:
-                report_usage(
+                meter.report(
                     input_tokens=usage.input_tokens or 0,
                     output_tokens=usage.output_tokens or 0,
                     model=getattr(self._model, "model", ""),

@@ -290,7 +290,10 @@ async def _prepare_inner_run(original: Any, agent: Agent[Any, Any], *prompt: Any
         told = [given.get("instructions"), *pinned.prompts_of(agent)]
         also = agent.name, past, given.get("deps")
         subject = given.get("instructions"), given.get("deps"), agent.name, past
-        given["run_id"] = await Naming("run").name(main, *also, subject=subject, settings=told) or None
+        definition = [agent, given.get("toolsets")]
+        given["run_id"] = (
+            await Naming("run").name(main, *also, subject=subject, settings=told, agent=definition) or None
+        )
     return await original(agent, *prompt, **given)
 
 

@@ -14,6 +14,7 @@ import pydantic_ai as ai
 from pydantic_ai.agent import AbstractAgent
 
 from cleancut.adapters import NOT_MADE, Answer, Attachment, Conversation, CutOff, Say, ToolRules, verdict
+from cleancut.adapters.pinned import program_of
 from cleancut.adapters.recording.clients import watch_model_calls
 from cleancut.adapters.settings import Configure, options_for
 from cleancut.adapters.turns import setting
@@ -128,6 +129,9 @@ def kind(
         """What tools have changed in the conversation's own ``deps``."""
         _memory: Memory | None = None
         """The same as objects, from one turn to the next."""
+
+        def __cleancut_program__(self) -> tuple[object, ...]:
+            return type(self), *program_of(agent)
 
         @classmethod
         def __cleancut_interruptions__(cls) -> Interruptions | None:

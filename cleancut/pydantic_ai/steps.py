@@ -42,12 +42,12 @@ from cleancut.adapters import (
 from cleancut.adapters.inputs import input_of, stay_awake_in_step
 from cleancut.adapters.models import in_client
 from cleancut.adapters.nested import nested_runs
-from cleancut.adapters.recording.streams import complete_streams
+from cleancut.adapters.recording.streams import Meter, complete_streams, metered
 from cleancut.adapters.tools import is_plain, runs_in_steps
 from cleancut.adapters.turns import setting
 from cleancut.adapters.values import Changes
 from cleancut.pydantic_ai import pinned
-from participant import current, report_usage
+from participant import current
 from participant.state.warn_once import warn_once
 
 _JSON: Final = durable_exec.JSON_CODEC
@@ -177,7 +177,8 @@ class _Direct(WrapperModel):
 
     async def request(self, *given: Any, **named: Any) -> Any:
         async def answer() -> ModelResponse:
-            return _report(await self.wrapped.request(*given, **named))
+            with metered() as meter:
+                return _report(meter, await self.wrapped.request(*given, **named))
 
         sent = given[0] if given else named["messages"]
         stay_awake_in_step()
@@ -200,9 +201,9 @@ def _asked(sent: Sequence[messages.ModelMessage]) -> str:
     return "\n".join(f"[{type(each).__name__}]" if hasattr(each, "vendor_metadata") else str(each) for each in pieces)
 
 
-def _report(answer: ModelResponse) -> ModelResponse:
+def _report(meter: Meter, answer: ModelResponse) -> ModelResponse:
     used = answer.usage
-    report_usage(input_tokens=used.input_tokens, output_tokens=used.output_tokens, model=answer.model_name or "")
+    meter.report(input_tokens=used.input_tokens, output_tokens=used.output_tokens, model=answer.model_name or "")
     return answer
 
 
@@ -214,12 +215,19 @@ async def _step(operation: Any, params: Any, *, config: object = None) -> Any:
     async def body() -> Any:
         # A request that the program itself streams does not go through `_Request.ask`.
         checked = complete_streams(raise_ignored_errors=False) if request and request.streamed else nullcontext()
-        with durable_exec.durable_unit_scope(), setting(RUN, None), setting(REQUEST, request), checked:
+        measured = metered() if operation.config_role == "model" else nullcontext(Meter())
+        with (
+            durable_exec.durable_unit_scope(),
+            setting(RUN, None),
+            setting(REQUEST, request),
+            checked,
+            measured as meter,
+        ):
             result = await operation.handler(params)
         if operation.config_role == "model" and isinstance(
             answer := getattr(result, "response", result), ModelResponse
         ):
-            _report(answer)
+            _report(meter, answer)
         return operation.result_codec.dump(result)
 
     async def of_a_model() -> Any:

@@ -312,3 +312,43 @@ def shown_call(name: str, arguments: str) -> str:
     if not arguments.startswith("("):
         return f"{plain_name(name)}({arguments})"
     return plain_name(name) + (f"{arguments[:-2]})" if arguments.endswith(",)") else arguments)
+
+
+_INPUT_DECISIONS: Final = LEFT_OVER + b"inputs:"
+
+
+class InputDecisions(msgspec.Struct, array_like=True, frozen=True):
+    """Operators' decisions on whether calls with other inputs are the recorded call. Stored in `Entry.accepted`.
+
+    A turn that waits for such a decision has, as its intent, the value that "take the recorded result" would store.
+    """
+
+    same: bytes = b""
+    """The intent of the call that may take the result."""
+    different: tuple[bytes, ...] = ()
+    """The intents of the calls that must not take it."""
+
+    def encode(self) -> bytes:
+        """Return the value for `Entry.accepted`."""
+        return _INPUT_DECISIONS + msgspec.msgpack.encode(self)
+
+    @classmethod
+    def decode(cls, accepted: bytes) -> InputDecisions:
+        """Read `Entry.accepted`. Any other kind of value counts as no decision."""
+        if not accepted.startswith(_INPUT_DECISIONS):
+            return cls()
+        return msgspec.msgpack.decode(accepted.removeprefix(_INPUT_DECISIONS), type=cls)
+
+
+def declined(intent: bytes) -> bytes:
+    """Return the `Entry.accepted` that answers "did not happen" to a diverged turn with this intent."""
+    proposal = InputDecisions.decode(intent)
+    if not proposal.same:
+        return LEFT_OVER
+    return InputDecisions(different=(*proposal.different, proposal.same)).encode()
+
+
+def is_declined(accepted: bytes) -> bool:
+    """Whether a value of `Entry.accepted` is a result of `declined`."""
+    decisions = InputDecisions.decode(accepted)
+    return accepted == LEFT_OVER or (bool(decisions.different) and not decisions.same)

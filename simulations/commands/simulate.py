@@ -50,6 +50,7 @@ def simulate() -> None:
             "cancels",
             "sub-agents",
             "any-order",
+            "token-retries",
             "sooner",
             "mixed",
             "mixed-unchanged",

@@ -62,6 +62,7 @@ class SeedRange(click.ParamType[range]):
             "cancels",
             "sub-agents",
             "any-order",
+            "token-retries",
             "sooner",
             "mixed",
             "mixed-unchanged",

@@ -25,7 +25,7 @@ def draw_same_way(seed: int, workload: str = SAME_WAY) -> Run:
     # An order to cancel is as durable as input. So no input is lost with `cancels`: agents and disks stay where they are.
     elsewhere, not_here = (
         (False, (*_NOT_HERE, "disk-lost", "local-lost"))
-        if workload in {"cancels", "sub-agents", "any-order"}
+        if workload in {"cancels", "sub-agents", "any-order", "token-retries"}
         else (None, _NOT_HERE)
     )
     options = draw_run(seed, recovery=True, workload="calls", turns=turns, deploys=deploys, elsewhere=elsewhere).options

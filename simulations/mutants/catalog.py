@@ -1498,9 +1498,37 @@ MUTANTS: Final[dict[str, Mutant]] = {
         **_SUB_AGENTS,
     ),
     "new-token-loses-record": Mutant(
-        what="a run whose settings have changed takes the record of another",
+        what="a run whose configuration has changed pays again",
         patch=at_same_way.new_token_loses_record,
         **_ANY_ORDER,
+    ),
+    "settings-ignored": Mutant(
+        what="a run takes the record of another system prompt without a deploy",
+        patch=at_same_way.settings_ignored,
+        **_ANY_ORDER,
+    ),
+    "new-call-dismisses-record": Mutant(
+        what="a reworded request pays again after another was declared new",
+        patch=at_same_way.new_call_dismisses_record,
+        **_ANY_ORDER,
+    ),
+    "retry-keeps-rejected-state": Mutant(
+        what="a retried call starts from the state that its rejection committed",
+        patch=at_same_way.retry_keeps_rejected_state,
+        blind=False,
+        workload="token-retries",
+    ),
+    "retry-point-not-saved": Mutant(
+        what="a rejected call cannot be retried",
+        patch=at_same_way.retry_point_not_saved,
+        blind=False,
+        workload="token-retries",
+    ),
+    "awake-turn-sleeps": Mutant(
+        what="a turn sleeps although it holds an unsavable object", patch=at_waiting.awake_turn_sleeps, **_WAITERS
+    ),
+    "awake-step-sleeps": Mutant(
+        what="a turn sleeps inside a nested run", patch=at_waiting.awake_step_sleeps, **_WAITERS
     ),
     "borrows-without-decision": Mutant(
         what="a request gets the record of another input without an operator",

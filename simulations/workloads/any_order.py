@@ -1,15 +1,16 @@
-"""Workload `any-order`: as `cancels`, but a job begins with a node that asks about several people, in another way each time.
+"""Workload `any-order`: like `cancels`, but each job starts with a node whose model requests change on replay.
 
-Each must get the answer to its own request, and nobody is paid twice (`participant.agents.steps.inputs`).
+Each request must get its own answer, and nobody may be paid twice (`participant.agents.steps.inputs`).
 """
 
 from __future__ import annotations
 
 import asyncio
+import re
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
-from participant import TakeRecorded, current
+from participant import DidNotHappen, TakeRecorded, current
 from protocol.errors import SnapshotError
 from simulations.workloads.cancels import Cancels
 from simulations.workloads.sub_agents import Part
@@ -26,17 +27,28 @@ if TYPE_CHECKING:
 
 _PEOPLE: Final = ("ann", "bob", "cid", "dan")
 _REWORDED: Final = "in other words"
-_WAYS: Final = ("shuffled", "together", "ids", "reworded", "unpaid", "objects", "tokens")
-"""In turn: a loop over a set, which only asks; a ``gather`` over it; a random id in each system prompt; new words in
-each run; a list in which the paid come last and reworded; and two more of ``gather``: one prompt with settings for
-each person, and settings that change in each run."""
+_WAYS: Final = (
+    "shuffled",  # a loop over a set, without payments
+    "together",  # a `gather` over a set
+    "ids",  # a random id outside the topic, without payments
+    "reworded",  # a different prompt in each run
+    "unpaid",  # those who are paid move to the end of the list, and are reworded
+    "system",  # those who are paid leave the list, and only the system prompt names the person
+    "objects",  # a `gather` with one prompt, and configuration for each person
+    "tokens",  # a `gather` with configuration that changes in each run
+)
 
 
 class _Request:
     __cleancut_by_input__ = True
+    __cleancut_settings__ = b""
 
     def __init__(self, topic: str, who: str, seconds: float, begins: Callable[[], None]) -> None:
-        self._topic, self._who, self._seconds, self._begins = topic, who, seconds, begins
+        self.__cleancut_shown__ = f"(<{who}>)"
+        self._topic = topic
+        self._who = who
+        self._seconds = seconds
+        self._begins = begins
 
     def __cleancut_parts__(self) -> tuple[object, ...]:
         return (self._topic,)
@@ -56,44 +68,55 @@ class AnyOrder(Cancels):
         """By job and person: the token of the answer that a node has seen."""
         self._accepted: set[str] = set()
         """Tokens of the records that the operator has given to reworded requests."""
-        self._changed_lists: set[bytes] = set()
-        """Ids of the messages whose node has skipped somebody who was paid."""
-        self._restored_lists: set[bytes] = set()
-        """Those for which the operator has restored the original list."""
+        self._changed: set[bytes] = set()
+        """Ids of the messages whose node has reworded a request or skipped a person."""
+        self._paying: set[bytes] = set()
+        """Ids of the messages whose node has started a payment."""
 
     def parked(self, life: ParticipantLife, turn: Parked) -> None:
-        """Only a reworded request, or one that follows a skipped payment, may need an operator."""
-        has_changed = turn.message.id in self._changed_lists or _REWORDED in turn.call
-        if turn.cause != "diverged" or not turn.step.startswith("model") or not has_changed:
+        """A request may need an operator only if the requests have changed and a payment was started."""
+        is_justified = turn.message.id in self._changed and turn.message.id in self._paying
+        if turn.cause != "diverged" or not turn.step.startswith("model") or not is_justified:
             super().parked(life, turn)
             return
-        self._restored_lists.add(turn.message.id)
-        life.run(self._accept(life, turn.token), name="operator")
+        life.run(self._decide(life, turn), name="operator")
 
-    async def _accept(self, life: ParticipantLife, token: str) -> None:
-        self._accepted.add(token)
+    async def _decide(self, life: ParticipantLife, turn: Parked) -> None:
+        """Answer truthfully, using only what the parked turn shows."""
+        recorded, wanted = re.findall(r"<(\w+)>", turn.reason)
+        if recorded == wanted:
+            self._accepted.add(turn.token)
         while True:
             await asyncio.sleep(0.1)
-            if all(turn.token != token for turn in life.participant.parked):
+            if turn not in life.participant.parked:
                 return
-            with suppress(SnapshotError):  # the next round tries again
-                await life.settle(token, TakeRecorded())
+            with suppress(SnapshotError):  # the next iteration tries again
+                await life.settle(turn.token, TakeRecorded() if recorded == wanted else DidNotHappen())
 
     async def book_and_wait(self, ctx: Context, work: Work, run: JobRun) -> None:
         way, job, expect = _WAYS[ctx.message_id[2] % len(_WAYS)], work.name, self.judged.expect
         # A power cut may lose an end until the next step begins. With another id, the second request has another token.
         unsynced: dict[tuple[str, str], str] = {}
 
+        message_id = bytes(ctx.message_id)
+
+        async def pay(who: str) -> None:
+            self._paying.add(message_id)
+            await current().step(self.tool, f"pay {who}", job, idempotent=True)
+
         async def one(who: str, *, reworded: bool = False) -> None:
             prompt = f"{who} {self._random.between(0, 10**9)}" if way in {"ids", "reworded"} else who
-            prompt = "pay" if way == "objects" else prompt
+            prompt = "pay" if way in {"objects", "system"} else prompt
             if way == "reworded" or reworded:
                 prompt = f"{prompt}, {_REWORDED}"
-            whole = {"objects": who, "tokens": f"{who} {self._random.between(0, 10**9)}"}.get(way)
+                self._changed.add(message_id)
+            whole = {"objects": who, "system": who, "tokens": f"{who} {self._random.between(0, 10**9)}"}.get(way)
             options: dict[str, Any] = {"intent": whole, "diverged": "replay"} if whole else {}
             request = _Request(
                 who if way == "ids" else prompt, who, self._seconds(300), lambda: self._answers.update(unsynced)
             )
+            if way == "system":
+                request.__cleancut_settings__ = who.encode()
             about, token, asked = await current().step(request.ask, prompt, name="model", repeatable=True, **options)
             expect(about == who, f"{job} ({way}) asks about {who}, and gets the answer about {about}")
             is_allowed = way == "ids" or asked == prompt or token in self._accepted
@@ -102,9 +125,9 @@ class AnyOrder(Cancels):
             (unsynced if way == "ids" else self._answers)[job, who] = first
             expect(first == token or way in {"reworded", "tokens"}, f"{job} ({way}) asks about {who} twice")
             if way not in {"shuffled", "ids"}:
-                pay = Part(lambda: current().step(self.tool, f"pay {who}", job, idempotent=True))
+                clerk = Part(lambda: pay(who))
                 with current().lane(token):
-                    await current().step(pay.run, token, name="clerk", repeatable=True)
+                    await current().step(clerk.run, token, name="clerk", repeatable=True)
 
         async def node() -> None:
             people, together = [*_PEOPLE], way in {"together", "objects", "tokens"}
@@ -112,17 +135,16 @@ class AnyOrder(Cancels):
                 people.append("eve")  # she has no record, and may come first
             if together or way == "shuffled":
                 people.sort(key=lambda _: self._random.between(0, 10**9))
-            message_id = bytes(ctx.message_id)
-            skips_paid = way == "unpaid" and message_id not in self._restored_lists
+            skips_paid = way in {"unpaid", "system"}
             skipped = []
             while skips_paid and people[1:] and (job, people[1]) in self._answers:
                 skipped.append(people.pop(0))
-                self._changed_lists.add(message_id)
+                self._changed.add(message_id)
             if together:
                 await asyncio.gather(*map(one, people))
             for who in () if together else people:
                 await one(who)
-            for who in skipped:
+            for who in skipped if way == "unpaid" else ():
                 await one(who, reworded=True)
 
         await ctx.step(Part(node).run, job, name="node", repeatable=True, timeout=None)

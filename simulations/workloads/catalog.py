@@ -26,6 +26,7 @@ from simulations.workloads.rota import Rota
 from simulations.workloads.routine.workload import Routine
 from simulations.workloads.ruled import Ruled
 from simulations.workloads.sub_agents import SubAgents
+from simulations.workloads.token_retries import TokenRetries
 from simulations.workloads.undo import Undoing
 from simulations.workloads.waiters import Waiters
 
@@ -69,6 +70,7 @@ _KINDS: Final[dict[str, type[Workload]]] = {
     "cancels": Cancels,
     "sub-agents": SubAgents,
     "any-order": AnyOrder,
+    "token-retries": TokenRetries,
     "sooner": Sooner,
     "mixed": Mixed,
     "rules": Ruled,

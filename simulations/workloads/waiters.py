@@ -43,7 +43,21 @@ if TYPE_CHECKING:
     from simulations.options import Options
 
 CASES: Final = ("case/0", "case/1", "case/2", "case/3", "folder/0")
-WAYS: Final = ("ask", "ask", "expire", "race", "sleep", "call", "circle", "node", "tool", "limit", "commit")
+WAYS: Final = (
+    "ask",
+    "ask",
+    "expire",
+    "race",
+    "sleep",
+    "call",
+    "circle",
+    "node",
+    "tool",
+    "limit",
+    "commit",
+    "awake",
+    "awake in step",
+)
 _AGAIN: Final = Retry(attempts=1000, backoff=Backoff(first=0.5, factor=1))
 _LOOK_NS: Final = 300 * MS
 _JOBS_MAX: Final = 5
@@ -100,6 +114,10 @@ class Case(Agent, kind="case", sleeps_while_waiting=True):
                     await ctx.call(ctx.source, Job(name, "nothing"), timeout=None)
                 case "node":
                     await ctx.step(self._node, name, repeatable=True)
+                case "awake":
+                    await self._ask_awake(name, whole_turn=True)
+                case "awake in step":
+                    await ctx.step(self._ask_awake, name, whole_turn=False, repeatable=True)
                 case "tool":
                     await ctx.step(self._tool, name, resolve=cast("Any", WithSteps(lambda _: True, self._find)))
                 case "limit":
@@ -111,6 +129,18 @@ class Case(Agent, kind="case", sleeps_while_waiting=True):
 
     async def _ask(self, name: str) -> None:
         self._judged.seen(self.life, name, await current().ask(name, answer=int))
+
+    async def _ask_awake(self, name: str, *, whole_turn: bool) -> None:
+        """Wait as an adapter does while it holds something that a replay could not rebuild."""
+        context: Any = current()
+        host = context.host
+        holder = host.turn if whole_turn else context
+        holder.stays_awake = True
+        try:
+            await self._ask(name)
+        except asyncio.CancelledError:
+            self._judged.require(host.away is None, f"{self.id} sleeps although its turn must stay awake")
+            raise
 
     async def _node(self, name: str) -> None:
         await self._pay(current(), f"inside {name}")

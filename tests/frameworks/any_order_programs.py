@@ -5,6 +5,8 @@ import uuid
 from datetime import UTC, datetime
 
 import agents
+import httpx
+from langchain.agents import create_agent
 from langchain_core.tools import tool
 from langchain_openai import ChatOpenAI
 from langgraph.func import task
@@ -118,7 +120,7 @@ async def talk(folder, how, prompt, names, together=False, stop=False):
     return found
 
 
-async def until_parked(folder, how, names, resend=False):
+async def until_parked(folder, how, names, is_new=False):
     """Pay each name. Returns why the turn waits for an operator, and the names that got an answer in the end."""
     ask = asker(how)
     answered = []
@@ -134,9 +136,9 @@ async def until_parked(folder, how, names, resend=False):
     async with Participant(hosts=[desk(how, work)], folder=folder) as host:
         await host.ingest("desk/ann", "DO work()", token="1")
         (parked,) = await until(lambda: host.parked)
-        if resend:
-            await host.cancel("desk/ann")
-            await host.call("desk/ann", "DO work()", token="2")
+        if is_new:
+            await host.settle(parked.token, DidNotHappen())
+            await until(lambda: answered and not host.busy)
         return parked.reason, answered
 
 
@@ -205,6 +207,7 @@ async def with_change(folder, how, changed):
     """One sub-agent pays. `changed` names the part of its input that differs."""
     parts = {"system": "Be brief.", "date": "3 May 2026", "earlier": "Hello.", "object": "ann"}
     parts[changed] = "4 May 2026"
+    system = parts["system"]  # a constant in the closure is part of the code version, so changing it is a deploy
     text = f"The invoice of {parts['date']}: DO buy(tea)"
     messages = [{"role": "user", "content": content} for content in (parts["earlier"], text)]
     customer = Customer(parts["object"])
@@ -212,12 +215,12 @@ async def with_change(folder, how, changed):
     async def work() -> str:
         """Pay."""
         if how == "pydantic_ai":
-            clerk = Agent("openai-chat:m", tools=[buy], instructions=parts["system"])
+            clerk = Agent("openai-chat:m", tools=[buy], instructions=system)
             await clerk.run(text, deps=customer, message_history=[ModelRequest.user_text_prompt(parts["earlier"])])
         elif how == "openai_agents":
-            await agents.Runner.run(made(how, [buy]).clone(instructions=parts["system"]), messages, context=customer)
+            await agents.Runner.run(made(how, [buy]).clone(instructions=system), messages, context=customer)
         else:
-            await made(how, [buy]).ainvoke({"messages": [("system", parts["system"]), *messages]}, context=customer)
+            await made(how, [buy]).ainvoke({"messages": [("system", system), *messages]}, context=customer)
         return await current().step(act, "tell", repeatable=True)
 
     return await without_operator(folder, desk(how, work))
@@ -259,9 +262,11 @@ async def with_one_prompt(folder, how, where, names, together):
     found = {}
 
     async def one(name):
+        customer = [name]  # lists in closures are not compared
+
         async def pay() -> str:
             """Pay the customer."""
-            return await buy(name)
+            return await buy(customer[0])
 
         clerk, text = made(how, [pay]), "DO pay()"
         context, told = {"object": Customer(name)}.get(where), name if where == "settings" else None
@@ -284,3 +289,65 @@ async def with_one_prompt(folder, how, where, names, together):
     async with Participant(hosts=[desk(how, work)], folder=folder) as host:
         await settling(host, asyncio.create_task(host.call("desk/ann", "DO work()", token="1")))
     return found
+
+
+def clerk_with(how, system, tools):
+    if how == "pydantic_ai":
+        return Agent("openai-chat:m", name="clerk", tools=tools, instructions=system)
+    if how == "openai_agents":
+        return made(how, tools).clone(instructions=system)
+    return create_agent(ChatOpenAI(model="m"), tools, system_prompt=system)
+
+
+async def run_clerk(how, clerk, text, context=None):
+    if how == "pydantic_ai":
+        return (await clerk.run(text, deps=context)).output
+    if how == "openai_agents":
+        return (await agents.Runner.run(clerk, text, context=context)).final_output
+    return (await clerk.ainvoke({"messages": text}, context=context))["messages"][-1].text
+
+
+async def open_invoices(folder, how, where, names):
+    """Pay each name, which only `where` reveals. An operator declares each parked call new.
+
+    Returns the number of decisions about runs, and the answers.
+    """
+    answers = {}
+
+    async def pay_invoice(name):
+        customer = (name,) if where == "closure" else [name]  # lists in closures are not compared
+
+        async def pay() -> str:
+            """Pay the customer."""
+            return await buy(customer[0])
+
+        clerk = clerk_with(how, f"You serve {name}." if where == "system" else "Be brief.", [pay])
+        context = httpx.URL(path=f"/{name}") if where == "library" else None
+        answers[name] = await run_clerk(how, clerk, "DO pay()", context)
+
+    async def work() -> str:
+        """Pay all."""
+        for name in names:
+            await pay_invoice(name)
+        return await current().step(act, "tell", repeatable=True)
+
+    decisions = 0
+    async with Participant(hosts=[desk(how, work)], folder=folder) as host:
+        reply = asyncio.create_task(host.call("desk/ann", "DO work()", token="1"))
+        while await until(lambda: host.parked or reply.done()) and not reply.done():
+            decisions += "gets its name" in host.parked[0].step  # a skipped payment may need its own decision
+            await host.settle(host.parked[0].token, DidNotHappen())
+        await reply
+    return decisions, answers
+
+
+async def with_prebuilt_clerk(folder, how, system):
+    """The system prompt is only inside the framework's object, as when it is read from a file at startup."""
+    clerk = clerk_with(how, system, [buy])
+
+    async def work() -> str:
+        """Pay."""
+        await run_clerk(how, clerk, "DO buy(tea)")
+        return await current().step(act, "tell", repeatable=True)
+
+    return await without_operator(folder, desk(how, work))

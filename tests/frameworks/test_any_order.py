@@ -5,7 +5,19 @@ import re
 
 import pytest
 
-from cleancut import Agent, Backoff, Context, Participant, Retry, Say, TakeRecorded, current, handler, once
+from cleancut import (
+    Agent,
+    Backoff,
+    Context,
+    DidNotHappen,
+    Participant,
+    Retry,
+    Say,
+    TakeRecorded,
+    current,
+    handler,
+    once,
+)
 from cleancut.adapters.inputs import Naming
 from cleancut.testing import Cluster
 from tests.frameworks.rig import act
@@ -244,8 +256,8 @@ def test_runs_are_told_apart_by_objects_and_settings(rig, how, where, together):
 
 
 def test_the_log_says_when_runs_differ_in_nothing_that_can_be_read(rig):
-    rig.kill_at("tell", ONE_PROMPT, "graph", "closure", "ann bob", True)
-    process = rig.start(ONE_PROMPT, "graph", "closure", "ann bob", True)
+    rig.kill_at("tell", ONE_PROMPT, "graph", "nowhere", "ann bob", True)
+    process = rig.start(ONE_PROMPT, "graph", "nowhere", "ann bob", True)
     assert_own(process.result(), "ann bob")
     assert "node node runs again, and starts several graphs whose input looks the same" in process.output
 
@@ -336,3 +348,57 @@ async def test_a_reworded_run_in_a_retried_step_keeps_its_name_once_something_re
     async with Participant(hosts=[Desk, Bank], folder=tmp_path / "data") as host:
         await call_and_take_records(host)
     assert (len(found), len({*found} - {""})) == (3, names)
+
+
+@pytest.mark.thorough(but=["graph-system", *(f"{how}-closure" for how in FRAMEWORKS), "pydantic_ai-library"])
+@pytest.mark.parametrize("where", ["system", "closure", "library"])
+@pytest.mark.parametrize("how", FRAMEWORKS)
+def test_without_a_deploy_other_settings_are_another_input(rig, how, where):
+    program = TALK.replace(":talk", ":open_invoices"), how, where
+    rig.kill_at("tell", *program, ["ann"])
+    decisions, answers = rig.run(*program, ["bob", "ann"])
+    assert_own(answers, "ann bob")
+    assert decisions == 1
+    assert rig.tool_calls() == {"buy ann": 1, "buy bob": 1, "tell": 1}
+
+
+@pytest.mark.parametrize("how", FRAMEWORKS)
+def test_editing_the_prompt_of_a_prebuilt_agent_is_a_deploy(rig, how):
+    program = TALK.replace(":talk", ":with_prebuilt_clerk"), how
+    rig.kill_at("tell", *program, "Be brief.")
+    assert rig.run(*program, "Be kind.") == ""
+    assert rig.tool_calls() == {"buy tea": 1, "tell": 1}
+    assert set(rig.model_calls().values()) == {1}
+
+
+@pytest.mark.parametrize("together", [False, True])
+async def test_an_operator_separates_new_calls_from_reworded_ones(tmp_path, together):
+    runs = []
+
+    async def name_of(prompt):
+        return await Naming("run").name(prompt)
+
+    async def node():
+        prompts = ["cid", "bob, please", "dan", "ann, please"] if runs else ["ann", "bob"]
+        if together:
+            runs.append(await asyncio.gather(*map(name_of, prompts)))
+        else:
+            runs.append([await name_of(prompt) for prompt in prompts])
+        await current().step(str, name="pay")
+        if len(runs) == 1:
+            raise ConnectionError
+
+    class Desk(Agent, kind="desk"):
+        @handler
+        async def on_say(self, ctx: Context, say: Say) -> None:
+            await ctx.step(node, repeatable=True)
+
+    async with Participant(hosts=[Desk], folder=tmp_path / "data") as host:
+        reply = asyncio.create_task(host.call("desk/eve", Say("go")))
+        while await until(lambda: reply.done() or host.parked) and not reply.done():
+            recorded, wanted = names_in(host.parked[0].reason)
+            await host.settle(host.parked[0].token, TakeRecorded() if recorded == wanted else DidNotHappen())
+        await reply
+    (ann, bob), replayed = runs
+    assert replayed[1::2] == [bob, ann]
+    assert len(set(replayed)) == 4

@@ -505,8 +505,10 @@ async def test_after_a_stop_each_special_call_has_an_output_of_its_own_type(sdk,
     assert cut == {"type": "apply_patch_call_output", "call_id": "c2", "output": UNKNOWN, "status": "failed"}
 
 
-@pytest.mark.parametrize("how", ["run", "run_sync", "own policy", "session"])
+@pytest.mark.parametrize("how", ["run", "run_sync", "own policy", "session", "declared policy", "run and look"])
 async def test_a_run_inside_a_tool_asks_its_approvals_unless_it_sees_to_them(sdk, rig, tmp_path, how):
+    from cleancut.openai_agents import nested_approvals
+
     clerk, session = sdk.agents.Agent(name="Clerk", tools=[sdk.refund, sdk.cart]), sdk.agents.SQLiteSession("ann")
 
     async def run():
@@ -523,12 +525,30 @@ async def test_a_run_inside_a_tool_asks_its_approvals_unless_it_sees_to_them(sdk
         (state := result.to_state()).approve(result.interruptions[0])
         return (await sdk.Runner.run(clerk, state)).final_output
 
+    async def declared_policy():
+        with nested_approvals("return"):
+            state = (await sdk.Runner.run(clerk, "DO refund(tea)")).to_state()
+        state.approve(state.get_interruptions()[0])
+        return (await sdk.Runner.run(clerk, state)).final_output
+
+    async def run_and_look():
+        with nested_approvals("ask"):
+            result = await sdk.Runner.run(clerk, "DO refund(tea)")
+        return result.interruptions or result.final_output
+
     async def with_session():
         return (await sdk.Runner.run(clerk, "did refund tea", session=session)).final_output
 
-    tool = {"run": run, "run_sync": run_sync, "own policy": own_policy, "session": with_session}[how]
+    tool = {
+        "run": run,
+        "run_sync": run_sync,
+        "own policy": own_policy,
+        "session": with_session,
+        "declared policy": declared_policy,
+        "run and look": run_and_look,
+    }[how]
     agent = sdk.agents.Agent(name="Desk", tools=[sdk.function_tool(tool, name_override="work")])
-    rules = {"work": "repeat"} if how == "run_sync" else None  # closing its loop counts as an act
+    rules = {"work": "repeat"} if how in {"run_sync", "run and look"} else None  # their other calls count as effects
     async with Cluster(hosts=sdk.hosts(agent, cut_off=rules), local=str(tmp_path)) as cluster:
         before = await cluster.epoch()
         await cluster.send(ANN, Say("DO work()"))

@@ -9,6 +9,8 @@ import httpx2
 import openai
 import pydantic_ai
 import pytest
+from langchain.agents import create_agent
+from langchain_openai import ChatOpenAI
 from openai.types.responses import ResponseError
 from pydantic_ai.models.fallback import FallbackModel
 from pydantic_ai.models.openai import OpenAIChatModel, OpenAIResponsesModel
@@ -16,6 +18,7 @@ from pydantic_ai.models.test import TestModel as FixedModel
 from pydantic_ai.providers.openai import OpenAIProvider
 
 from cleancut import Participant, Rejected, openai_agents
+from cleancut import langgraph as langgraph_adapter
 from cleancut import pydantic_ai as pydantic_adapter
 from cleancut.adapters.failures import failure_of
 from cleancut.adapters.recording import answers, streams
@@ -155,3 +158,19 @@ def test_anthropics_compaction_counts_once():
     compaction = {"type": "compaction", "input_tokens": 900, "cache_read_input_tokens": 100, "output_tokens": 70}
     event = {"type": "message_delta", "usage": message | {"iterations": [compaction, message]}}
     assert answers.read("text/event-stream", stream_of(event, event, {"type": "message_stop"})) == (True, 1020, 75)
+
+
+def with_langgraph(client):
+    model = ChatOpenAI(model="any", root_async_client=client, async_client=client.chat.completions)
+    return langgraph_adapter.kind("desk", create_agent(model))
+
+
+@pytest.mark.parametrize("build", [with_pydantic_ai, with_openai_agents, with_langgraph])
+async def test_tokens_that_the_framework_drops_are_reported(rig, build, monkeypatch):
+    reports = []
+    monkeypatch.setattr(streams, "report_usage", lambda **usage: reports.append(usage))
+    iterations = [{"input_tokens": 900, "output_tokens": 50}, {"input_tokens": 10, "output_tokens": 2}]
+    usage = {"prompt_tokens": 10, "completion_tokens": 2, "total_tokens": 12, "iterations": iterations}
+    last = {"id": "c", "created": 1, "model": "any", "object": "chat.completion.chunk", "choices": [], "usage": usage}
+    await reply_of(rig, build(client_that_gets(chat_stream("100 euros", "stop") + stream_of(last))))
+    assert [(report["input_tokens"], report["output_tokens"]) for report in reports] == [(910, 52)]

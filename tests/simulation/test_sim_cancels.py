@@ -11,7 +11,7 @@ from simulations.workloads.cancels import WAITS
 pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 
 
-@pytest.mark.parametrize("workload", ["cancels", "sub-agents", "any-order"])
+@pytest.mark.parametrize("workload", ["cancels", "sub-agents", "any-order", "token-retries"])
 def test_turns_are_cancelled_in_every_kind_of_wait_with_both_durabilities(workload):
     reached, worlds = Counter(), set()
     for seed in range(15):

@@ -1,7 +1,8 @@
 """Checks the streams that a model's client reads, so that a part of an answer never passes for all of it.
 
 A gateway that loses its upstream may end the HTTP body normally. Clients then return what they have received, and
-some frameworks add a finish reason of their own. Only the response's bytes show what happened.
+some frameworks add a finish reason of their own. Only the response's bytes show what happened. They also
+have token counts that frameworks drop.
 """
 
 # ruff: noqa: ANN401 - httpx and httpx2 have the same interface, and either may be missing
@@ -19,6 +20,7 @@ from typing import Any, Final
 
 from cleancut.adapters.recording import answers
 from cleancut.adapters.turns import setting
+from participant import report_usage
 
 _TRUNCATED: Final = (
     "The model's stream ended before the answer was complete. If this server never marks the end of its streams, "
@@ -33,6 +35,7 @@ class ResponseError(Exception):
 @dataclass
 class _Response:
     content_type: str
+    must_be_complete: bool = False
     body: bytearray = field(default_factory=bytearray)
 
 
@@ -51,22 +54,62 @@ def complete_streams(*, raise_ignored_errors: bool) -> Iterator[None]:
     responses: list[_Response] = []
     with setting(_RESPONSES, responses):
         yield
-    if raise_ignored_errors and responses:
+    if raise_ignored_errors and responses and responses[-1].must_be_complete:
         error = answers.reported_error(responses[-1].content_type, bytes(responses[-1].body))
         if error is not None:
             raise ResponseError(f"The model's stream reported a failure: {error}")
 
 
+@dataclass
+class Meter:
+    """Collects the HTTP responses to one model request."""
+
+    responses: list[_Response] = field(default_factory=list)
+
+    def report(self, *, input_tokens: int, output_tokens: int, model: str) -> None:
+        """Report the framework's token counts, or those of the responses if they are higher.
+
+        Anthropic lists compaction only in ``usage.iterations``, which not every framework adds to its totals.
+        """
+        # A body that was read twice, as by a wrapping transport, must count once.
+        bodies = {(response.content_type, bytes(response.body)) for response in self.responses}
+        readings = [answers.read(content_type, body) for content_type, body in bodies if b'"iterations"' in body]
+        report_usage(
+            input_tokens=max(input_tokens, sum(reading.input_tokens for reading in readings)),
+            output_tokens=max(output_tokens, sum(reading.output_tokens for reading in readings)),
+            model=model,
+        )
+
+
+_METER: Final[ContextVar[Meter | None]] = ContextVar("model usage meter", default=None)
+
+
+@contextmanager
+def metered() -> Iterator[Meter]:
+    """Collect the responses that httpx and httpx2 read in this block."""
+    _install()
+    meter = Meter()
+    with setting(_METER, meter):
+        yield meter
+
+
 def _watch(response: Any) -> _Response | None:
-    """Register a response that is about to be read. Returns None unless it is a stream that must be checked."""
+    """Register a response that is about to be read. Returns None if its body is not needed."""
     responses = _RESPONSES.get()
-    if responses is None:
+    meter = _METER.get()
+    if responses is None and meter is None:
         return None
     watched = _Response(response.headers.get("content-type", ""))
-    responses.append(watched)
-    if response.status_code == 200 and answers.STREAMS.search(watched.content_type):
+    if responses is not None:
+        responses.append(watched)
+    if response.status_code != 200:
+        return None
+    is_stream = bool(answers.STREAMS.search(watched.content_type))
+    watched.must_be_complete = is_stream and responses is not None
+    if meter is not None and (is_stream or "json" in watched.content_type):
+        meter.responses.append(watched)
         return watched
-    return None
+    return watched if watched.must_be_complete else None
 
 
 @functools.cache
@@ -78,7 +121,7 @@ def _install() -> None:
 
 def _patch(httpx: Any) -> None:
     def check_end(watched: _Response) -> None:
-        if answers.is_truncated(watched.content_type, bytes(watched.body)):
+        if watched.must_be_complete and answers.is_truncated(watched.content_type, bytes(watched.body)):
             raise httpx.RemoteProtocolError(_TRUNCATED)
 
     def checked(chunks: Any, watched: _Response) -> Iterator[bytes]:

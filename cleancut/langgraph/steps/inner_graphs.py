@@ -78,6 +78,7 @@ class _InnerGraph:
             task.input,
             subject=(_own_settings_of(task, outer), scalars, task.input),
             settings=_settings_of(task),
+            agent=dict(loop.nodes),
             recorded=outer is not None and pinned.is_subgraph(outer),
             blocks=caller.blocks,
             secret=run.may_encrypt,

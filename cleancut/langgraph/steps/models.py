@@ -22,12 +22,12 @@ from cleancut import adapters
 from cleancut.adapters.inputs import input_of, stay_awake_in_step
 from cleancut.adapters.models import in_client
 from cleancut.adapters.nested import nested_runs
+from cleancut.adapters.recording.streams import Meter, metered
 from cleancut.adapters.values import is_of_the_program
 from cleancut.langgraph import pinned
 from cleancut.langgraph.running import RUNNING, Running
 from cleancut.langgraph.steps.caller import Caller
 from cleancut.langgraph.values import ref_of
-from participant import report_usage
 
 
 class _Words(BaseCallbackHandler):
@@ -80,15 +80,15 @@ async def _model(
     return live[-1] if live else caller.whole.load(result)
 
 
-def _report(answers: list[Any]) -> None:
-    """Of a stream, each chunk has the tokens that it adds."""
-    for answer in answers:
-        used = getattr(answer, "usage_metadata", None) or {}
-        report_usage(
-            input_tokens=max(0, used.get("input_tokens") or 0),
-            output_tokens=max(0, used.get("output_tokens") or 0),
-            model=answer.response_metadata.get("model_name") or "",
-        )
+def _report(meter: Meter, answers: list[Any]) -> None:
+    """Report the token usage of one message, or the sum over the chunks of a stream."""
+    usages = [getattr(answer, "usage_metadata", None) or {} for answer in answers]
+    names = [answer.response_metadata.get("model_name") for answer in answers]
+    meter.report(
+        input_tokens=sum(max(0, usage.get("input_tokens") or 0) for usage in usages),
+        output_tokens=sum(max(0, usage.get("output_tokens") or 0) for usage in usages),
+        model=next(filter(None, reversed(names)), ""),
+    )
 
 
 def _as_invoked(message: Any) -> None:
@@ -143,8 +143,10 @@ async def generate(
     async def request(show: Any) -> Any:
         nonlocal replayed
         replayed = False
-        result = await _request(caller, model, functools.partial(inner, model, messages, *more), settings, show)
-        _report([first.message for first in result.generations[:1]])  # each has the usage of the whole request
+        with metered() as meter:
+            result = await _request(caller, model, functools.partial(inner, model, messages, *more), settings, show)
+        # Each generation has the usage of the whole request.
+        _report(meter, [first.message for first in result.generations[:1]])
         return [[[answer.message, answer.generation_info] for answer in result.generations], result.llm_output]
 
     answers, output = await _model(caller, model, messages, getattr(manager, "tags", ()), request)
@@ -168,10 +170,11 @@ async def stream_chunks(
 
     async def request(show: Any) -> Any:
         found, chunks = [], inner(model, input, config, **more)
-        while (chunk := next(chunks, None) if caller.blocks else await anext(chunks, None)) is not None:
-            found.append(chunk)
-            show(str(chunk.text))
-        _report(found)
+        with metered() as meter:
+            while (chunk := next(chunks, None) if caller.blocks else await anext(chunks, None)) is not None:
+                found.append(chunk)
+                show(str(chunk.text))
+        _report(meter, found)
         return found
 
     tags = [*ensure_config(config)["tags"], *(model.tags or ())]

@@ -22,12 +22,14 @@ from blake3 import blake3
 from participant.agents.failures.policies import DeadLetter, Retry, Stop
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
 _CONSTANT: Final = (type(None), int, float, complex, str, bytes, Decimal, re.Pattern, Retry, DeadLetter, Stop)
 _OURS: Final = frozenset({"cleancut", "participant", "protocol"})
 _UNVERSIONED: Final = _OURS | {"simulations"}
 """Editing Cleancut itself changes neither a program's code version nor the bytes of a simulated run."""
+OBJECT_READERS: Final[list[Callable[[object], list[object]]]] = []
+"""Adapters add functions here that return the prompts and user functions inside a framework's object."""
 _OBJECTS_MAX: Final = 50_000
 """At most this many objects are visited, breadth first. That takes about 50 ms."""
 
@@ -136,6 +138,8 @@ def _inside(value: object) -> Iterator[object]:
         yield from (getattr(value, name, None) for name in ("__func__", "fget", "func", "__wrapped__"))
     else:
         yield kind
+        for read in OBJECT_READERS:
+            yield from read(value)
 
 
 def _of_class(cls: type) -> Iterator[object]:

@@ -1,18 +1,21 @@
-"""Which record a request to a model, or the run of an agent, gets if none has its input (P14). Pure.
+"""Matches a model request or a nested agent run to a record when no record has its exact input (P14). No I/O.
 
 A framework's node or tool need not replay deterministically. It may loop over a set, or over the invoices that are
-still open. So its place does not make a call the same as an earlier one.
+still open. So a call's position does not prove that it is the same as an earlier call.
 
-If the turn may have acted and a finished record is unclaimed, in any lane, the call waits for an operator. It may be
-that record's call reworded, which must not pay again, or another call, which must not get that result. Otherwise it
-is new.
+Terms:
+    * A *record* is a call of an earlier run of the turn. It is *unclaimed* until a call of this run is matched to it.
+    * A *lane* is the task or thread that makes a call.
+    * A call's *settings* (`Traits.settings`) are its system prompts, closures and library objects. They may be part of
+      the program, or carry data such as the customer's name. Its *topic* (`Traits.objects`) is its other input.
 
-A system prompt belongs to the program, and a deploy may edit it (P16). So each call has a *topic*, its input without
-such settings, as `Traits.objects`. It takes a record of the same topic without an operator, unless calls of that topic
-have changed their order.
-
-A call that is done anew takes over the *slot* of the record at its place. What follows rests on the new record, so later
-runs find the old one only by its own input.
+Rules:
+    1. A call takes a record with the same topic if the settings are equal or the code version has changed, since a
+       deploy may edit a system prompt (P16). This does not apply once calls with that topic have changed their order.
+    2. Otherwise, if the turn may have had side effects and a finished record is unclaimed, an operator decides. The
+       call may be a reworded version, which must not pay again, or a different call, which must not get that result.
+    3. Otherwise the call is new. It takes over the *slot* (position) of the next record in its lane. Later steps
+       depend on the new record, so later runs find the replaced one only by its exact input.
 """
 
 from __future__ import annotations
@@ -22,89 +25,119 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-if TYPE_CHECKING:
-    from collections.abc import Mapping
+from participant.effects.entries import InputDecisions
 
-    from participant.agents.replay.history import Made
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from participant.agents.replay.history import Made, Traits
     from participant.agents.steps.rules import Call
     from protocol.epochs.journal import Position
 
 
-def _slot(made: Made) -> int:
-    return made.position[2] if made.traits.slot is None else made.traits.slot
+def _slot(record: Made) -> int:
+    return record.position[2] if record.traits.slot is None else record.traits.slot
 
 
-def _is_alike(call: Call, made: Made) -> bool:
-    return bool(call.holds) and call.holds == made.traits.holds
+def _is_alike(call: Call, record: Made) -> bool:
+    return bool(call.holds) and call.holds == record.traits.holds
 
 
 class Inputs:
-    """For one run. `ends` has the intents with which the `earlier` calls have ended."""
+    """The matching state of one run.
+
+    Args:
+        earlier: The records, by position.
+        ends: For each finished record, the intent (input digest) with which it finished.
+    """
 
     def __init__(self, earlier: Mapping[Position, Made], ends: Mapping[Position, bytes]) -> None:
-        # A parked run has taken a disputed end from the effect ledger without putting it into the journal.
-        self._ends = {position: made.intent for position, made in earlier.items() if made.traits.disputed} | {**ends}
+        self.is_current: Callable[[Traits], bool] = lambda _: True
+        """Whether the running code version created a record."""
+        self.decisions: defaultdict[Position, InputDecisions] = defaultdict(InputDecisions)
+        """What operators have decided about each record. The runtime reads this from the effect ledger."""
+        # A parked run read a disputed outcome from the effect ledger without copying it into the journal.
+        self._ends = {position: record.intent for position, record in earlier.items() if record.traits.disputed}
+        self._ends.update(ends)
         self._unfinished = earlier.keys() - self._ends.keys()
         self._ahead: defaultdict[tuple[str, str], dict[int, Made]] = defaultdict(dict)
-        """By name and lane: the newest record of each slot to which this run has not come."""
-        newest = {(position[1], _slot(made)): made for position, made in sorted(earlier.items()) if not position[3]}
-        for (name, slot), made in sorted(newest.items()):
-            self._ahead[name, made.traits.lane][slot] = made
+        """By name and lane: the newest record of each slot that this run has not reached."""
+        newest = {(name, _slot(record)): record for (_, name, _, key), record in sorted(earlier.items()) if not key}
+        for (name, slot), record in sorted(newest.items()):
+            self._ahead[name, record.traits.lane][slot] = record
         self._alike: defaultdict[tuple[str, bytes], dict[Position, Made]] = defaultdict(dict)
-        """By name and `Traits.holds`: the records that no call has taken, but for claims that were made anew."""
-        for position, made in sorted(earlier.items()):
-            if made.traits.holds and (position in ends or newest.get((position[1], _slot(made))) is made):
-                self._alike[position[1], made.traits.holds][position] = made
-        self._replaced = earlier.keys() - {made.position for made in newest.values()}
+        """By name and `Traits.holds`: the unclaimed records, except those that were replaced before they finished."""
+        for position, record in sorted(earlier.items()):
+            if record.traits.holds and (position in ends or newest.get((position[1], _slot(record))) is record):
+                self._alike[position[1], record.traits.holds][position] = record
+        self._replaced = earlier.keys() - {record.position for record in newest.values()}
         self._spare_slot = min([0, *map(_slot, earlier.values())])
         """Counts down, so that it collides with no ordinal."""
         self._moved: dict[str, set[bytes]] = {}
-        """By name: the topics of the calls that have found their own records out of place."""
+        """By name: the topics of the calls that found their own records at another position."""
         self._found: set[tuple[str, bytes]] = set()
+        """Name and intent of each call that received its own record."""
         self._lent: set[tuple[str, bytes]] = set()
-        """Names and intents of the ends that their own calls have got, and of those that others have."""
+        """Name and intent of each call whose record was given to a call with another input."""
 
     def at_place(self, call: Call) -> Made | None:
-        """The next record of its name in its lane."""
+        """Return the next unclaimed record with the call's name in its lane."""
         return next(iter(self._ahead[call.name, call.lane].values()), None)
 
-    def has_steps(self, made: Made) -> None:
-        """What was done inside a call counts like an end of it."""
-        self._ends.setdefault(made.position, made.intent)
+    def has_steps(self, record: Made) -> None:
+        """Register that a record has nested steps, which must be protected like a result."""
+        self._ends.setdefault(record.position, record.intent)
 
     def alike(self, call: Call) -> Made | None:
-        """A record that differs only in objects or settings, of its own lane if there is one."""
-        found = self._alike[call.name, call.holds].values()
-        return min(found, key=lambda made: made.traits.lane != call.lane, default=None)
+        """Return a record that differs only in objects or settings, preferably from the call's lane."""
+        records = self._alike[call.name, call.holds].values()
+        return min(records, key=lambda record: record.traits.lane != call.lane, default=None)
 
     def unclaimed(self, call: Call) -> list[Made]:
-        """The records that may be this call's, the most likely first."""
+        """Return the records that may belong to this call, the most likely first."""
         records = [*self._ahead[call.name, call.lane].values()]
         for (name, lane), ahead in self._ahead.items():
             if name == call.name and lane != call.lane:
-                records += [made for made in ahead.values() if made.traits.objects]
-        return sorted(
-            records, key=lambda made: (made.traits.objects not in {call.objects, b""}, not _is_alike(call, made))
-        )
+                records += [record for record in ahead.values() if record.traits.objects]
+
+        def distance(record: Made) -> tuple[bool, ...]:
+            return (
+                self.decisions[record.position].same != call.intent,
+                record.traits.objects not in {call.objects, b""},
+                record.traits.objects == call.objects and record.traits.settings != call.settings,
+                not _is_alike(call, record),
+            )
+
+        possible = [record for record in records if call.intent not in self.decisions[record.position].different]
+        return sorted(possible, key=distance)
+
+    def contested(self, call: Call, *, has_acted: bool) -> list[Made]:
+        """Return the records that an operator must compare with this call (rule 2), the most likely first."""
+        records = self.unclaimed(call) if has_acted else []
+        if not records or not records[0].traits.objects or self._is_same(call, records[0], has_acted=has_acted):
+            return []
+        return [record for record in records if record.position not in self._unfinished]
 
     def choose(self, call: Call, *, has_acted: bool) -> Made | None:
-        """The record for a call that equals none, or None if it is new. Sets `Call.borrows` if it must wait."""
+        """Return the record for a call without an exact match, or None if it is new. Rule 2 sets `Call.borrows`."""
+        contested = self.contested(call, has_acted=has_acted)
+        if contested:
+            call.borrows = True
+            return contested[0]
         records = self.unclaimed(call)
         if not records:
             return None
         nearest = records[0]
         if not nearest.traits.objects:  # releases before 0.3.0 recorded no topic
             return nearest
-        # A claim without an end keeps its intent, so it would pass this call's result off as that of the other input.
-        ended = [made for made in records if made.position in self._ends]
+        with_steps = [record for record in records if record.position in self._ends]
         if self._is_same(call, nearest, has_acted=has_acted):
+            # An unfinished claim keeps its intent, so reusing it would store this call's result under the old input.
             if nearest.position in self._ends:
                 return nearest
-        elif has_acted and ended:
-            # An unfinished call has no result to give: its function runs, and the steps inside are matched one by one.
-            finished = [made for made in ended if made.position not in self._unfinished]
-            call.borrows = bool(finished)
-            return (finished or ended)[0]
+        elif has_acted and with_steps:
+            # An unfinished call has no result to give. Its function runs, and its nested steps are matched one by one.
+            return with_steps[0]
         elif nearest.traits.lane != call.lane:
             return None
         call.slot = _slot(nearest)
@@ -112,48 +145,55 @@ class Inputs:
         self._replaced.add(nearest.position)
         return None
 
-    def _is_same(self, call: Call, made: Made, *, has_acted: bool) -> bool:
-        """Whether a call differs from a record only in the program's settings."""
+    def _is_same(self, call: Call, record: Made, *, has_acted: bool) -> bool:
+        """Whether the call may take the record without an operator (rule 1)."""
         moved = self._moved.get(call.name, set())
         if (call.name, call.intent) in self._found:
             moved = set()  # of two equal calls, the first may have taken the second's record without having moved
-        if made.traits.objects == call.objects:
-            return call.objects not in moved
-        if made.traits.code:
+        if record.traits.objects == call.objects:
+            return call.objects not in moved and self._settings_match(call, record)
+        if record.traits.code:
             return False
-        # Release 0.3.0 computed topics differently, so the turns that it began follow its rule.
-        return _is_alike(call, made) or (has_acted and not moved and made is self.at_place(call))
+        # Release 0.3.0 computed topics differently, so the turns that it started follow its rule.
+        return _is_alike(call, record) or (has_acted and not moved and record is self.at_place(call))
 
-    def takes(self, call: Call, made: Made) -> None:
-        """A call gets a record."""
-        if call.by_input and self.is_guess(call, made):
-            self._lent.add((call.name, self._ends[made.position]))
-        elif call.by_input and made.intent == call.intent:
+    def _settings_match(self, call: Call, record: Made) -> bool:
+        # If the same code produces other settings, they come from data.
+        return record.traits.settings == call.settings or not self.is_current(record.traits)
+
+    def takes(self, call: Call, record: Made) -> None:
+        """Register that a call was matched to a record."""
+        if call.by_input and self.is_guess(call, record):
+            self._lent.add((call.name, self._ends[record.position]))
+            accepted = self.decisions[record.position].same
+            if accepted and accepted != call.intent:
+                self._lent.add((call.name, accepted))
+        elif call.by_input and record.intent == call.intent:
             self._found.add((call.name, call.intent))
-            if self.at_place(call) is not made:
+            if self.at_place(call) is not record:
                 self._moved.setdefault(call.name, set()).add(call.objects)
-        call.slot = made.traits.slot
-        if call.by_input and made.position in self._replaced:
-            # A payment may rest on it from now on, so later runs must see it beside its replacement.
+        call.slot = record.traits.slot
+        if call.by_input and record.position in self._replaced:
+            # A payment may depend on it from now on, so later runs must see it as well as its replacement.
             self._spare_slot -= 1
             call.slot = self._spare_slot
-        self._claim(made)
+        self._claim(record)
 
-    def _claim(self, made: Made) -> None:
-        name = made.position[1]
-        self._alike[name, made.traits.holds].pop(made.position, None)
-        if made.position not in self._replaced:
-            self._ahead[name, made.traits.lane].pop(_slot(made), None)
+    def _claim(self, record: Made) -> None:
+        name = record.position[1]
+        self._alike[name, record.traits.holds].pop(record.position, None)
+        if record.position not in self._replaced:
+            self._ahead[name, record.traits.lane].pop(_slot(record), None)
 
     @staticmethod
-    def disputed(made: Made) -> Made:
-        """A borrowed record keeps its own input, or the next run would take it without a decision."""
-        return replace(made, traits=replace(made.traits, disputed=True))
+    def disputed(record: Made) -> Made:
+        """Mark a record as disputed. It keeps its own input, or the next run would take it without a decision."""
+        return replace(record, traits=replace(record.traits, disputed=True))
 
-    def is_guess(self, call: Call, made: Made) -> bool:
-        """Whether a record has the end of another input."""
-        return bool(made.traits.objects) and self._ends.get(made.position, call.intent) != call.intent
+    def is_guess(self, call: Call, record: Made) -> bool:
+        """Whether the record holds the outcome of a different input."""
+        return bool(record.traits.objects) and self._ends.get(record.position, call.intent) != call.intent
 
     def was_lent(self, call: Call) -> bool:
-        """Whether another call has got the end of this one. Then that guess was wrong."""
+        """Whether this call's record was given to another call, which proves that match wrong."""
         return (call.name, call.intent) in self._lent

@@ -223,6 +223,7 @@ def step_call(
             equal_by = intent_digest(encoded_intent(agent, shown_name, parts))
         elif intent is not EVERYTHING and tells(declared):
             equal_by = intent_digest(declared)
+    by_input = repeats and getattr(holder, "__cleancut_by_input__", False) is True
     return StepCall(
         name=shown_name,
         ordinal=calls.place(Kind.STEP, shown_name, key_bytes),
@@ -256,7 +257,8 @@ def step_call(
         shown=shown,
         diverged="replay" if diverged == "again" else diverged,
         again=diverged == "again",
-        by_input=repeats and getattr(holder, "__cleancut_by_input__", False) is True,
+        by_input=by_input,
+        settings=getattr(holder, "__cleancut_settings__", b"") if by_input else b"",
     )
 
 

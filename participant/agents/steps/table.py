@@ -482,7 +482,7 @@ def _diverged(agent: str, call: Call, token: str, recorded: str) -> StepDiverged
     if call.borrows:
         remedy = (
             f"If both inputs mean the same, run `cleancut steps settle {token} --take-recorded`. "
-            "Otherwise cancel the message, and send one for the work that remains"
+            "If this is a different call, use --did-not-happen"
         )
         error.saying(error.why, remedy, error.call)
     return error

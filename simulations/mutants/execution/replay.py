@@ -7,6 +7,7 @@ from __future__ import annotations
 import contextvars
 from typing import TYPE_CHECKING, Any
 
+from participant.agents.calls import retry_point
 from participant.agents.context import Context
 from participant.agents.hosting.turn import Turn
 from participant.agents.replay.history import Trail
@@ -163,12 +164,42 @@ def borrows_without_decision(patcher: Patcher) -> None:
 
 
 def new_token_loses_record(patcher: Patcher) -> None:
-    """A run whose settings have changed looks for its record only in its own lane."""
+    """A run whose configuration has changed counts as new if its record is in another lane."""
 
     def unclaimed(original: Any) -> Any:
-        return lambda self, call: [made for made in original(self, call) if made.traits.lane == call.lane]
+        def in_own_lane(self: Inputs, call: Any) -> Any:
+            records = original(self, call)
+            return records if records and records[0].traits.lane == call.lane else []
+
+        return in_own_lane
 
     patcher.method(Inputs, "unclaimed", unclaimed)
+
+
+def settings_ignored(patcher: Patcher) -> None:
+    """A run takes the record of another system prompt although the code has not changed."""
+    patcher.method(Inputs, "_settings_match", lambda _: lambda self, call, record: True)
+
+
+def new_call_dismisses_record(patcher: Patcher) -> None:
+    """Once an operator has declared one call new, no other call is compared with that record."""
+
+    def unclaimed(original: Any) -> Any:
+        return lambda self, call: [
+            record for record in original(self, call) if not self.decisions[record.position].different
+        ]
+
+    patcher.method(Inputs, "unclaimed", unclaimed)
+
+
+def retry_keeps_rejected_state(patcher: Patcher) -> None:
+    """A retried call starts from the state that its rejection committed."""
+    patcher.method(retry_point, "way_back", lambda _: lambda state, *, to: {})
+
+
+def retry_point_not_saved(patcher: Patcher) -> None:
+    """A rejection leaves no retry point."""
+    patcher.method(retry_point, "save", lambda _: lambda *_arguments: None)
 
 
 def new_after_a_move(patcher: Patcher) -> None:

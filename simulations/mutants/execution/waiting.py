@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from participant.agents.hosting.turn import Turn
+from participant.agents.steps.nested import InnerContext
 from participant.runtime.execution.sleep import waker
 from participant.runtime.execution.steps.resting import RestingEntries
 from participant.runtime.execution.steps.runner import StepRunner
@@ -67,3 +69,18 @@ def mailbox_not_joined(patcher: Patcher) -> None:
 def old_question_listed(patcher: Patcher) -> None:
     """A file's index counts although a newer file has the agent."""
     patcher.method(turn_index, "_in_file", lambda read: lambda view, _, *more: read(view, (view,), *more))
+
+
+def ignores_stay_awake(patcher: Patcher, owner: type) -> None:
+    """A turn sleeps although it, or one of its steps, must stay awake."""
+    patcher.method(owner, "stays_awake", lambda _: property(lambda _self: False, lambda _self, _value: None))
+
+
+def awake_turn_sleeps(patcher: Patcher) -> None:
+    """A turn sleeps although it holds an unsavable object."""
+    ignores_stay_awake(patcher, Turn)
+
+
+def awake_step_sleeps(patcher: Patcher) -> None:
+    """A turn sleeps inside a nested run."""
+    ignores_stay_awake(patcher, InnerContext)

@@ -16,7 +16,7 @@ import msgspec
 
 from participant.agents.steps.interrupted import resumable_tools, retries_by_itself
 from participant.agents.steps.rules import DidNotHappen, encode_given
-from participant.effects.entries import LEFT_OVER, Kind, State
+from participant.effects.entries import Kind, State, is_declined
 from participant.effects.shown import cursor, shown_asleep, shown_effect, shown_question, standing
 from participant.runtime.base.threads import in_thread
 from participant.runtime.cluster.operators.agent_now import agent_now
@@ -348,7 +348,7 @@ class OperatorAnswers:
             raise Refused("no-effect", f"{self._participant} knows no effect {token[:64]!a}")
         entry = await settle(steps, tuple(self._hosts), token, settlement, command.by)
         if parked is not None and (
-            command.how == TAKE_RECORDED or parked.cause == "in-doubt" or entry.accepted == LEFT_OVER
+            command.how == TAKE_RECORDED or parked.cause == "in-doubt" or is_declined(entry.accepted)
         ):
             # Resume even if an earlier decision won: either way, the step now has an outcome.
             for host in tuple(self._hosts):
@@ -398,7 +398,7 @@ def _check_same(entry: Entry, settlement: Settlement, result: Schema | None) -> 
             if entry.state is State.DONE and entry.result == encode_given(result, value, "result"):
                 return
         case DidNotHappen():
-            if entry.state is State.RELEASED or entry.accepted == LEFT_OVER:
+            if entry.state is State.RELEASED or is_declined(entry.accepted):
                 return
         case TakeRecorded():
             return

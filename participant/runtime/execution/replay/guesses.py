@@ -6,17 +6,22 @@ guess. `participant.agents.steps.inputs` has the rules.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from typing import TYPE_CHECKING, Any, cast
 
 from participant.agents.calls.errors import Rejected
 from participant.agents.steps.nested import InnerContext
-from participant.effects.entries import intent_digest, plain_name
+from participant.agents.steps.rules import Parking
+from participant.effects.entries import InputDecisions, plain_name
 from participant.state.warn_once import warn_once
 from protocol.calls import CALL
 
 if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine
+
     from participant.agents.context import Context
+    from participant.agents.replay.history import Made
     from participant.agents.steps.matching import Matcher
     from participant.agents.steps.rules import Call
 
@@ -37,17 +42,16 @@ def place_by_input(context: Context, call: Call) -> Rejected | None:
         )
         log.error("agent %s: %s", context.self_id, reason)
         return Rejected(reason)
-    host: Any = context.host
     records = matcher.inputs.unclaimed(call)
     for record in records:
-        token = run.tokens.get(record.position) or host.steps.dispatcher.token_at(host, context, record.position, 0)
-        if token in run.top.have_run:
+        if _token_of(context, record) in run.top.have_run:
             matcher.inputs.has_steps(record)
     match = matcher.at_last(call, has_acted=bool(records) and _may_have_acted(context))
     if call.borrows:
         call.diverged = "refuse"
-        # An operator approves a specific argument digest. A constant stays valid even if the input changes again.
-        call.intent = intent_digest(b"another input")
+        # An acceptance stays valid if the input changes again, or a prompt with a random id could never continue.
+        decisions = matcher.inputs.decisions[call.position]
+        call.intent = InputDecisions(decisions.same or call.intent, decisions.different).encode()
     elif records and matcher.inputs.is_guess(call, match or records[0]):
         kind = context.self_id.partition("/")[0]
         outcome = "It runs again" if match is None else "It gets that record"
@@ -57,6 +61,96 @@ def place_by_input(context: Context, call: Call) -> Rejected | None:
             "make such calls in a fixed order, and read changing data in a tool or an earlier node."
         )
     return None
+
+
+def is_contested(context: Context, call: Call) -> bool:
+    """Whether matching this call depends on an operator's decision."""
+    run: Any = context.run
+    return bool(run.matcher.inputs.contested(call, has_acted=True)) and _may_have_acted(context)
+
+
+def _token_of(context: Context, record: Made) -> str:
+    run: Any = context.run
+    host: Any = context.host
+    token: str = run.tokens.get(record.position) or host.steps.dispatcher.token_at(host, context, record.position, 0)
+    return token
+
+
+class Disputes:
+    """Matches the contested calls of one run, after reading operators' decisions from the effect ledger.
+
+    It handles one call at a time. A call that parks holds a record that may belong to a concurrent call, which would
+    otherwise find no record and pay again.
+
+    Args:
+        context: The context of the run.
+        on_placed: Registers a call that has received its position.
+    """
+
+    def __init__(self, context: Context, on_placed: Callable[[Any], None]) -> None:
+        self._context = context
+        self._on_placed = on_placed
+        self.deferred: list[object] = []
+        """The calls that must go through `place`."""
+        self.queue: list[asyncio.Future[None]] = []
+        """One future for each call in `place`. It completes when the next call may continue."""
+
+    async def place(
+        self,
+        operation: Any,  # noqa: ANN401 - importing its class would create a cycle
+        work: Callable[[], Coroutine[Any, Any, Any]],
+    ) -> Callable[[], Coroutine[Any, Any, Any]]:
+        """Give a deferred call its position, and return the function to run instead of `work`."""
+        if not any(deferred is operation for deferred in self.deferred):
+            return work
+        run: Any = self._context.run
+        ahead = list(self.queue)
+        finished: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self.queue.append(finished)
+        run.calls.futures.append(finished)  # the end of the turn cancels these
+
+        def release() -> None:
+            self.queue.remove(finished)
+            finished.cancel()
+
+        async def work_then_release() -> object:
+            try:
+                result = await work()
+            except BaseException as error:
+                if not isinstance(error, Parking):
+                    release()
+                raise
+            release()
+            return result
+
+        try:
+            if ahead:
+                await asyncio.wait(ahead)
+            await self._match(operation.call)
+            operation.placed = None
+            self._on_placed(operation)
+        except BaseException:
+            release()
+            raise
+        if operation.call.borrows:
+            return work_then_release
+        release()
+        return work
+
+    async def _match(self, call: Call) -> None:
+        run: Any = self._context.run
+        host: Any = self._context.host
+        inputs = run.matcher.inputs
+        for record in inputs.unclaimed(call):
+            entry = await host.steps.entry(_token_of(self._context, record))
+            if entry is not None:
+                inputs.decisions[record.position] = InputDecisions.decode(entry.accepted)
+        run.cancel_if_over()
+        if run.top.calls.parking is not None or run.calls.parking is not None:
+            raise asyncio.CancelledError
+        error = place_by_input(self._context, call)
+        if error is not None:
+            raise error
 
 
 def _may_have_acted(context: Context) -> bool:

@@ -62,6 +62,7 @@ if TYPE_CHECKING:
     from participant.agents.steps.rules import Call
     from participant.effects.entries import Entry
     from participant.effects.ledger import Known
+    from participant.runtime.execution.replay.guesses import Disputes
     from protocol.epochs.journal import FinishedStep, Position
     from protocol.history.records import Step
 
@@ -152,6 +153,7 @@ class Run:
         self.before: Before | None = None
         """Top-level run only: a cached summary of earlier nested steps, shared by all interrupted steps."""
         self._unread: list[Begun] = []
+        self._disputes: Disputes | None = None
         self._keyed: defaultdict[Position, int] = defaultdict(int)
         self._followed: dict[Position, Begun | None] = {}
         """Recorded steps that appear renamed -> the new step, if an operator still has to decide about the pair."""
@@ -563,7 +565,16 @@ class Run:
 
     def _place_at_last(self, operation: Begun) -> None:
         assert operation.call is not None, "only steps and questions are matched"
-        from participant.runtime.execution.replay.guesses import place_by_input
+        from participant.runtime.execution.replay.guesses import Disputes, is_contested, place_by_input
+
+        if operation.call.by_input:
+            self.matcher.inputs.is_current = self.is_current
+        if operation.call.by_input and operation.placed is not None and not operation.placed.done():
+            self._disputes = self._disputes or Disputes(self._context, self._placed)
+            if self._disputes.queue or is_contested(self._context, operation.call):
+                self._disputes.deferred.append(operation)
+                operation.placed.set_result(None)
+                return
 
         if not operation.call.by_input:
             self.matcher.at_last(operation.call)
@@ -643,6 +654,7 @@ class Run:
             named=call.named,
             slot=call.slot,
             equal_by=call.equal_by,
+            settings=call.settings,
             code=self._versions[call.named or call.owner] if earlier is None else earlier.traits.code,
             recovers=isinstance(call, StepCall) and (call.idempotent or call.resolve is not None),
         )
@@ -722,6 +734,8 @@ class Run:
         try:
             if sequencer.trail is None or operation.placed is not None:
                 await self._wait_for_place(operation)
+                if self._disputes is not None:
+                    work = await self._disputes.place(operation, work)
             sequencer.open(operation)
             if self.step is not None and not isinstance(operation.call, StepCall):
                 release_threads(self._context)

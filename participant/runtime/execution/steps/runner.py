@@ -23,7 +23,7 @@ from participant.agents.hosting.host import files_of
 from participant.agents.replay.history import decode_page, rests
 from participant.agents.steps.drain import is_portable
 from participant.agents.steps.rules import DoubtfulStep, encode_given, finished_of
-from participant.effects.entries import LEFT_OVER, Kind, State, effect_token, round_token, step_around
+from participant.effects.entries import Kind, State, declined, effect_token, round_token, step_around
 from participant.effects.undone import Descent
 from participant.runtime.base.part import Part
 from participant.runtime.execution.replay.run import Run, is_busy, run_of
@@ -563,7 +563,7 @@ class StepRunner(Part):
                     if turn is None:
                         continue
                     if turn.cause == "diverged":
-                        settled = entry.accepted in {turn.intent, LEFT_OVER}
+                        settled = entry.accepted in {turn.intent, declined(turn.intent)}
                     else:
                         settled = entry.state is not State.CLAIMED
                     if settled:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias, assert_never
 
 from participant.agents.hosting.host import WaitingQuestion
 from participant.agents.steps.rules import PLAIN, DidNotHappen
-from participant.effects.entries import LEFT_OVER, State, plain_name
+from participant.effects.entries import LEFT_OVER, State, declined, plain_name
 from participant.effects.ledger import Claimed
 from protocol.epochs.course import PROGRAM, SETTLED
 from protocol.errors import Refused
@@ -128,7 +128,7 @@ async def settle(
         case DidNotHappen() if (
             parked is not None and parked.cause == "diverged" and parked.intent.startswith(LEFT_OVER)
         ):
-            return await accept(parked, LEFT_OVER, "the turn goes on without it")
+            return await accept(parked, declined(parked.intent), "the turn goes on without it")
         case DidNotHappen():
             response = await steps.settle(token, State.RELEASED, by=by)
         case TakeRecorded():

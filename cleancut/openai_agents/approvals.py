@@ -1,0 +1,59 @@
+"""Decides who handles the approvals of a nested ``Runner.run``: Cleancut, or the code that started the run."""
+
+from __future__ import annotations
+
+import sys
+import traceback
+from contextlib import AbstractContextManager
+from contextvars import ContextVar
+from itertools import dropwhile
+from types import FrameType
+from typing import Final, Literal
+
+from cleancut.adapters.turns import setting
+from participant.state.warn_once import warn_once
+
+APPROVALS: Final[ContextVar[str | None]] = ContextVar("cleancut approvals of nested runs", default=None)
+
+
+def nested_approvals(mode: Literal["ask", "return"]) -> AbstractContextManager[None]:
+    """Declare what ``Runner.run`` does with approvals inside this ``with`` block, in a tool or a node.
+
+    Args:
+        mode: With ``"ask"``, each approval becomes a question, and the run continues after the answer. With
+            ``"return"``, the run returns them in ``result.interruptions``, as it does without Cleancut.
+
+    Raises:
+        ValueError: The mode is unknown.
+    """
+    if mode not in {"ask", "return"}:
+        raise ValueError(f"nested_approvals() takes 'ask' or 'return', got {mode!r}")
+    return setting(APPROVALS, mode)
+
+
+def caller_handles_approvals(declared: str | None) -> bool:
+    """Whether a run returns its approvals to its caller."""
+    if declared is not None:
+        return declared == "return"
+    if not _caller_mentions_interruptions():
+        return False
+    warn_once(
+        "a nested Runner.run returns its approvals because the calling code mentions `interruptions`. This detection is "
+        'deprecated. Wrap the call in `with cleancut.openai_agents.nested_approvals("return"):`'
+    )
+    return True
+
+
+def _caller_mentions_interruptions() -> bool:
+    """The documented rule of release 0.3.0. Without it, an upgrade would bypass a program's own approval policy."""
+    frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))  # noqa: SLF001
+    for frame in dropwhile(lambda frame: _package_of(frame) == "cleancut", frames):
+        if _package_of(frame) == "cleancut":
+            return False
+        if _package_of(frame) != "agents" and "interruptions" in frame.f_code.co_names:
+            return True
+    return False
+
+
+def _package_of(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__", "")).partition(".")[0]
