@@ -4,11 +4,11 @@
 
     from cleancut import Agent, Context, Participant, handler, value
 
-Here are agents and participants, errors, stores and readers of epochs, and `simulate`. `cleancut.sinks` has the sinks,
-`cleancut.testing` a cluster in memory, `cleancut.stores` what a store of your own needs, and `cleancut.adapters` what an
-adapter for a framework needs.
+This package exports agents, participants, errors, stores, epoch readers and `simulate`. `cleancut.sinks` has the sinks,
+`cleancut.testing` an in-memory cluster, `cleancut.stores` the interface for custom stores, and `cleancut.adapters` the
+building blocks for framework adapters.
 
-This package has all public names of `participant` and `protocol`, each imported when first used.
+All public names of `participant` and `protocol` are available here, and are imported on first use.
 """
 
 from __future__ import annotations

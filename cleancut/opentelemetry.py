@@ -1,4 +1,4 @@
-"""Spans of OpenTelemetry for turns, steps, calls and questions: ``Participant(..., hooks=[Tracing()])``."""
+"""OpenTelemetry spans for turns, steps, calls and questions: ``Participant(..., hooks=[Tracing()])``."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _TURN: Final[ContextVar[trace.Span]] = ContextVar("span of the turn", default=tr
 _STEP: Final[ContextVar[trace.Span]] = ContextVar("span of the step", default=trace.INVALID_SPAN)
 _ROOT: Final = ContextVar("id of the trace that begins", default=0)
 _OUTCOMES: Final = ((asyncio.CancelledError, "cancelled"), (Parking, "parked"), (Rejected, "rejected"))
-"""Ends that are no errors."""
+"""Exceptions that end a span without marking it as an error."""
 _USAGE: Final = {
     "model": "gen_ai.response.model",
     "input_tokens": "gen_ai.usage.input_tokens",
@@ -35,13 +35,13 @@ _USAGE: Final = {
 
 
 class Tracing(Hook):
-    """Makes a span of each run of a turn, and below it one of each step, call and question.
+    """Creates a span for each run of a turn, with a child span for each step, call and question.
 
-    A turn's parent is the ``traceparent`` in its message's headers. So all that comes of one input is one trace, over
-    all participants and through their restarts. No span has a message, an argument or a result.
+    A turn's parent is the ``traceparent`` in its message's headers. So everything caused by one input forms one trace,
+    across participants and restarts. Spans contain no messages, arguments or results.
 
     Args:
-        provider: Default: the global one, which may be set later.
+        provider: The tracer provider. The default is the global one, which may be set later.
     """
 
     def __init__(self, provider: trace.TracerProvider | None = None) -> None:
@@ -53,7 +53,7 @@ class Tracing(Hook):
         if turn.internal:
             yield
             return
-        # Without a parent, the trace gets the message's id. A random one would be another after a crash.
+        # Without a parent, the message id becomes the trace id. A random id would change after a crash.
         _ROOT.set(int.from_bytes(turn.message_id, "big"))
         attributes = {
             "cleancut.agent": turn.agent,
@@ -90,17 +90,15 @@ class Tracing(Hook):
     @contextmanager
     def step(self, step: StepInfo, /) -> Iterator[None]:
         """See `Hook.step`. An attempt that fails is an event of the step's span."""
-        span, counted = (
-            _STEP.get(),
-            {"cleancut.resolved": True} if step.resolving else {"cleancut.attempt": step.attempt},
-        )
+        span = _STEP.get()
+        attempt = {"cleancut.resolved": True} if step.resolving else {"cleancut.attempt": step.attempt}
         if span.is_recording():
-            span.set_attributes({"cleancut.recorded": False, "cleancut.token": step.token, **counted})
+            span.set_attributes({"cleancut.recorded": False, "cleancut.token": step.token, **attempt})
         try:
             yield
         except Exception as error:
             if span.is_recording():  # a step may outlive its turn
-                span.add_event("attempt failed", {"error.type": type(error).__qualname__, **counted})
+                span.add_event("attempt failed", {"error.type": type(error).__qualname__, **attempt})
             raise
         finally:
             used = {attribute: step.usage[name] for name, attribute in _USAGE.items() if name in step.usage}
@@ -130,14 +128,14 @@ class Tracing(Hook):
     def _our_tracer(self) -> trace.Tracer:
         if self._tracer is None or isinstance(self._tracer, trace.ProxyTracer):
             self._tracer = tracer = trace.get_tracer("cleancut", __version__, self._provider)
-            # The API has no way to name a new trace, and each tracer of the SDK has this attribute.
+            # The API cannot set a new trace's id, but every SDK tracer has this attribute.
             if (ids := getattr(tracer, "id_generator", None)) is not None and not isinstance(ids, _Ids):
                 tracer.id_generator = _Ids(ids)  # type: ignore[attr-defined]
         return self._tracer
 
 
 class _Ids:
-    """The SDK's generator of ids, but for the id of a trace that a turn begins."""
+    """Wraps the SDK's id generator, to override the id of a trace that a turn starts."""
 
     def __init__(self, others: Any) -> None:  # noqa: ANN401 - of the SDK
         self._others = others

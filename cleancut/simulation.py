@@ -1,4 +1,4 @@
-"""The simulator's public names. Only a program that uses them must leave the module name ``simulations`` to Cleancut."""
+"""The simulator's public names. Only programs that use them must avoid having their own ``simulations`` module."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Sinks: places outside of the cluster that take each output once, such as files, tables and HTTP services."""
+"""Sinks: external destinations that accept each output once, such as files, tables and HTTP services."""
 
 from __future__ import annotations
 

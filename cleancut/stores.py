@@ -1,4 +1,4 @@
-"""What a store of your own needs besides `cleancut.ObjectStore`: the rules for keys, and the checks that it must pass."""
+"""Key validation and conformance checks for custom implementations of `cleancut.ObjectStore`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A whole cluster in memory and a stand-in model, for tests of your own agents."""
+"""An in-memory cluster and a fake model, for testing your own agents."""
 
 from __future__ import annotations
 

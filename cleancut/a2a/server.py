@@ -1,6 +1,10 @@
-"""The requests of A2A, as calls of the agents in `cleancut.a2a.tasks`. The SDK reads and writes the protocol."""
+"""An ASGI app that translates A2A requests into calls to the agents in `cleancut.a2a.tasks`.
 
-# ruff: noqa: ANN401, TC002 - any JSON; each import from the SDK is checked
+The A2A SDK handles the wire format. The app keeps no task state: a task is stored by its *keeper* (a `Tasks` agent),
+and executed by the `Runner` agent of its A2A context (conversation).
+"""
+
+# ruff: noqa: ANN401, TC002 - arbitrary JSON; every SDK import is checked at run time
 
 from __future__ import annotations
 
@@ -44,11 +48,11 @@ log = logging.getLogger("cleancut.a2a")
 
 _MESSAGE_BYTES_MAX: Final = 1 << 20
 _NAME_MAX: Final = 190
-"""Of a context's agent. Its runner has this name after the kind, within the limit for names."""
+"""Maximum length of a context's agent name. The runner's name adds the kind, and must stay within the name limit."""
 _LOOK_SECONDS: Final = (0.05, 1.0)
-"""Who waits for a task looks for its question after pauses that grow from the first to the second."""
+"""The initial and the maximum interval at which a waiting request polls for its task's questions."""
 _LOOKS_PER_SECOND: Final = 50
-"""Of all who wait in this process. Each look is a request to the leading coordinator."""
+"""The polling budget of this process. Each poll is a request to the coordinator leader."""
 _RESTART_SECONDS: Final = 30
 _WORDS: Final = {"yes": True, "no": False, "true": True, "false": False}
 _listening: set[asyncio.Task[None]] = set()
@@ -64,35 +68,33 @@ def app(
     may_answer: Callable[[Question], bool] = lambda _: True,
     v0_3: bool = False,
 ) -> Starlette:
-    """An ASGI app that serves a kind over A2A. It authenticates nobody: add your middleware.
+    """Return an ASGI app that serves a kind over A2A. It does no authentication, so add your own middleware.
 
     Args:
-        kind: It takes `Say`, and is hosted on demand. The agents' program also hosts `HOSTS`.
-        client: Reaches that program. In a cluster it needs an operator's token.
-        url: Where callers reach this app.
-        description: What the agent is good for.
+        kind: An on-demand kind that handles `Say`. The program that hosts it must also host `HOSTS`.
+        client: A client for that program. In a cluster it needs an operator's access token.
+        url: The public URL of this app.
+        description: What the agent does.
         card: Fields of the agent card as JSON, such as ``skills`` or ``securitySchemes``. They replace the defaults.
-        may_answer: Whether a question of the agent is for the caller. While another is open, the task is ``working``.
-        v0_3: Also serve JSON-RPC clients of version 0.3. The card then has fields that 1.0 does not know.
+        may_answer: Whether the caller may answer a question. While any other question is open, the task is ``working``.
+        v0_3: Also serve JSON-RPC clients of version 0.3. The card then has fields that 1.0 does not define.
 
     Raises:
-        ConfigError: `url` or `card` is wrong.
-        IllegalName: `kind` is no kind.
+        ConfigError: `url` or `card` is invalid.
+        IllegalName: `kind` is not a valid kind name.
     """
     agent_id(f"{kind}/name")
     if not re.match("https?://[^/]", url):
-        raise ConfigError("url", f"{url!a} is no address: give one like 'https://desk.example.com'")
-    about, modes = (
-        {"name": kind, "description": description or f"The agent {kind}."},
-        ["text/plain", "application/json"],
-    )
-    places = [("JSONRPC", "/", "1.0"), ("HTTP+JSON", "", "1.0"), *[("JSONRPC", "/", "0.3")] * v0_3]
+        raise ConfigError("url", f"{url!a} is not an HTTP URL. Use one like 'https://desk.example.com'")
+    about = {"name": kind, "description": description or f"The agent {kind}."}
+    modes = ["text/plain", "application/json"]
+    interfaces = [("JSONRPC", "/", "1.0"), ("HTTP+JSON", "", "1.0"), *[("JSONRPC", "/", "0.3")] * v0_3]
     fields = {
         **about,
         "version": "1",
         "supportedInterfaces": [
             {"url": url.rstrip("/") + path, "protocolBinding": binding, "protocolVersion": version}
-            for binding, path, version in places
+            for binding, path, version in interfaces
         ],
         "capabilities": {"streaming": True},
         "defaultInputModes": modes,
@@ -101,13 +103,13 @@ def app(
         **(card or {}),
     }
     try:
-        made = ParseDict(fields, types.AgentCard())
+        agent_card = ParseDict(fields, types.AgentCard())
     except ParseError as error:
         raise ConfigError("card", str(error)) from None
-    handler = _Handler(kind, client, made, may_answer)
+    handler = _Handler(kind, client, agent_card, may_answer)
     return Starlette(
         routes=[
-            *routes.create_agent_card_routes(made, cache_control="max-age=300"),
+            *routes.create_agent_card_routes(agent_card, cache_control="max-age=300"),
             *routes.create_jsonrpc_routes(handler, "/", _Callers(), enable_v0_3_compat=v0_3),
             *routes.create_rest_routes(handler, _Callers()),
         ],
@@ -116,7 +118,7 @@ def app(
 
 
 def _only_json(inner: ASGIApp) -> ASGIApp:
-    """Any web page can have a browser post a form or plain text here, with the cookies of its user."""
+    """Reject non-JSON bodies to prevent CSRF: any web page can make a browser post a form with the user's cookies."""
 
     async def outer(scope: Scope, receive: Receive, send: Send) -> None:
         headers = dict(scope.get("headers", ()))
@@ -134,7 +136,7 @@ def _only_json(inner: ASGIApp) -> ASGIApp:
 
 class _Callers(routes.DefaultServerCallContextBuilder):
     def build(self, request: Request) -> ServerCallContext:
-        """The SDK knows a user by the display name, which two may share."""
+        """Identify the caller by identity. The SDK uses the display name, which is not unique."""
         context = super().build(request)
         context.state["caller"] = str(request.user.identity) if context.user.is_authenticated else ""
         if context.user.is_authenticated and not context.state["caller"]:
@@ -147,7 +149,7 @@ def _digest(*texts: str) -> str:
 
 
 def _whole(number: str) -> float:
-    """The protocol has only floats, and a question may want an int."""
+    """Parse a whole number as an int. The protocol has only floats, but a question may require an int."""
     return int(value) if (value := float(number)).is_integer() and abs(value) <= 2**53 else value
 
 
@@ -156,7 +158,7 @@ def _values(note: Note) -> list[Any]:
 
 
 def _text(values: list[Any]) -> str:
-    return "\n".join(each if isinstance(each, str) else json.dumps(each, ensure_ascii=False) for each in values)
+    return "\n".join(value if isinstance(value, str) else json.dumps(value, ensure_ascii=False) for value in values)
 
 
 def _parts(value: Any) -> list[dict[str, Any]]:
@@ -178,13 +180,13 @@ def _task(record: Record, question: Note | None = None) -> types.Task:
             task["artifacts"] = [{"artifactId": "reply", "parts": _parts(reply)}]
     elif question or record.result:
         status["message"] = message(question or Note(record.id, json.dumps(_parts(record.result))))
-    made: types.Task = ParseDict(task, types.Task())
-    return made
+    parsed: types.Task = ParseDict(task, types.Task())
+    return parsed
 
 
 @contextmanager
 def _as_protocol_errors() -> Iterator[None]:
-    """Cleancut's own errors name folders and addresses, so they go to the log."""
+    """Convert errors to A2A errors. Cleancut's messages contain paths and addresses, so they are only logged."""
     try:
         yield
     except Rejected as error:
@@ -197,7 +199,7 @@ def _as_protocol_errors() -> Iterator[None]:
 
 @dataclass
 class _Job:
-    """One task, during one request."""
+    """Access to one task for the duration of one request."""
 
     client: Client
     may_answer: Callable[[Question], bool]
@@ -229,45 +231,45 @@ class _Job:
         await self.read()
 
     async def _end(self, call: Callable[[], Awaitable[object]]) -> None:
-        """A runner notes the end itself, unless the task is cancelled before it has begun, or the runner has failed."""
+        """Await the runner. If it failed, or was cancelled before it started, record the task's outcome for it."""
         try:
             await call()
         except CallFailed as error:
             await self.client.call(self.keeper, ending(self.record.id, error))
 
     async def _asked(self) -> dict[str, Question]:
-        """The open questions for the caller. After a restart one has no input token until its turn has come to it again."""
-        shown = {each.id for each in self.record.notes}
+        """Return the caller's open questions. After a restart, they lack `input_token` until replay reaches them."""
+        shown = {note.id for note in self.record.notes}
         return {
-            each.token: each
-            for each in await self.client.questions(self.record.agent)
-            if (each.input_token == self._token or each.token in shown) and self.may_answer(each)
+            question.token: question
+            for question in await self.client.questions(self.record.agent)
+            if (question.input_token == self._token or question.token in shown) and self.may_answer(question)
         }
 
     async def show(self) -> types.Task:
-        """The task as it stands. A new question goes into its history first."""
+        """Return the current state of the task, after adding any new question to its history."""
         asked = await self._asked() if self.record.state in OPEN else {}
-        if asked and not any(each.id in asked for each in self.record.notes):
+        if asked and not any(entry.id in asked for entry in self.record.notes):
             first = next(iter(asked.values()))
             note = Note(first.token, json.dumps(_parts(first.question)), first.token)
             await self.client.call(self.keeper, Add(self.record.id, note))
             await self.read()
-        open_notes = [each for each in self.record.notes if each.id in asked and self.record.state in OPEN]
+        open_notes = [entry for entry in self.record.notes if entry.id in asked and self.record.state in OPEN]
         return _task(self.record, open_notes[-1] if open_notes else None)
 
     async def answer(self, note: Note) -> None:
         for _ in range(_RESTART_SECONDS * 5):
             asked = await self._asked()
-            if all(each.input_token for each in asked.values()):
+            if all(pending.input_token for pending in asked.values()):
                 break
-            await asyncio.sleep(0.2)  # the type that a question wants is known only while its turn waits
+            await asyncio.sleep(0.2)  # the expected answer type is known only while the turn is waiting
         else:
             raise Refused(
                 "not-reached", f"no turn of {self.record.agent} waits for its question: see `cleancut status`"
             )
         question = await self.client.call(self.keeper, Add(self.record.id, note, list(asked)))
         if not question and note.id != self.record.notes[0].id:
-            raise errors.UnsupportedOperationError("this task asks nothing now: leave taskId out to begin another")
+            raise errors.UnsupportedOperationError("this task has no open question. Omit taskId to start a new task")
         if question in asked:
             values = _values(note)
             value = values[0] if len(values) == 1 else _text(values)
@@ -282,7 +284,7 @@ class _Job:
         await self.read()
 
     async def follow(self, task: types.Task, *, past_questions: bool = False) -> AsyncGenerator[Event, None]:
-        """The words and the changes of state that come after `task`."""
+        """Yield the streamed text and the state changes that follow `task`."""
         ids: dict[str, Any] = {"task_id": task.id, "context_id": task.context_id}
         items: asyncio.Queue[object] = asyncio.Queue(64)
 
@@ -290,36 +292,42 @@ class _Job:
             async for item in self.client.stream(self._runner, self._run, token=self._token, item=Any):
                 await items.put(item)
 
-        clock, pause, look_at, append = asyncio.get_running_loop().time, _LOOK_SECONDS[0], 0.0, False
-        listening, item = asyncio.create_task(self._end(listen)), asyncio.create_task(items.get())
+        clock = asyncio.get_running_loop().time
+        pause = _LOOK_SECONDS[0]
+        next_poll = 0.0
+        append = False
+        listening = asyncio.create_task(self._end(listen))
+        item = asyncio.create_task(items.get())
         _listening.add(listening)
         try:
             while self.record.state in OPEN and (past_questions or not task.status.HasField("message")):
-                await asyncio.wait({listening, item}, timeout=look_at - clock(), return_when=asyncio.FIRST_COMPLETED)
+                await asyncio.wait({listening, item}, timeout=next_poll - clock(), return_when=asyncio.FIRST_COMPLETED)
                 if item.done():
-                    got, item = item.result(), asyncio.create_task(items.get())
-                    # Other items, such as the calls of tools, are not for strangers.
-                    if (words := {Restarted: "", Missed: " [...] ", str: got}.get(type(got))) is not None:
+                    received = item.result()
+                    item = asyncio.create_task(items.get())
+                    # Other items, such as tool calls, must not reach external callers.
+                    if (words := {Restarted: "", Missed: " [...] ", str: received}.get(type(received))) is not None:
                         artifact = ParseDict({"artifactId": "reply", "parts": _parts(words)}, types.Artifact())
-                        append &= not isinstance(got, Restarted)
+                        append &= not isinstance(received, Restarted)
                         yield types.TaskArtifactUpdateEvent(**ids, artifact=artifact, append=append)
                         append = True
                     continue
-                ended, before = listening.done(), task.status
+                ended = listening.done()
+                before = task.status
                 if ended:
                     listening.result()
                 try:
                     if ended or self.record.state == "submitted":
                         await self.read()
-                    if ended and self.record.state in OPEN:  # its record was dropped, and its message came again
+                    if ended and self.record.state in OPEN:  # the record expired, and its message was sent again
                         await self.client.call(self.keeper, Move(task.id, "failed", "Its result is not kept any more."))
                         await self.read()
                     task = await self.show()
                 except (Refused, CallTimeout):
                     if ended:
-                        raise  # else the agents are away, and the stream waits for them
+                        raise  # otherwise the agents are unavailable, and the stream keeps waiting
                 pause = min(pause * 1.5, _LOOK_SECONDS[1])
-                look_at = clock() + max(pause, len(_listening) / _LOOKS_PER_SECOND)
+                next_poll = clock() + max(pause, len(_listening) / _LOOKS_PER_SECOND)
                 for artifact in task.artifacts:
                     yield types.TaskArtifactUpdateEvent(**ids, artifact=artifact, last_chunk=True)
                 if (task.status.state, task.status.message) != (before.state, before.message):
@@ -334,10 +342,13 @@ class _Handler(RequestHandler):
     def __init__(
         self, kind: str, client: Client, card: types.AgentCard, may_answer: Callable[[Question], bool]
     ) -> None:
-        self._kind, self._client, self._card, self._may_answer = kind, client, card, may_answer
+        self._kind = kind
+        self._client = client
+        self._card = card
+        self._may_answer = may_answer
 
     def _keeper(self, caller: str, task: str) -> str:
-        """The first half of a task's id stands for its context."""
+        """Return the id of the agent that stores a task. The first half of a task id identifies its context."""
         return f"a2a-tasks/{self._kind}:{f'caller:{_digest(caller)}' if caller else task[:32]}"
 
     async def _job(self, task: str, context: ServerCallContext) -> _Job:
@@ -348,7 +359,8 @@ class _Handler(RequestHandler):
         raise errors.TaskNotFoundError
 
     async def _take(self, params: types.SendMessageRequest, context: ServerCallContext) -> _Job:
-        message, caller = params.message, context.state["caller"]
+        message = params.message
+        caller = context.state["caller"]
         validate_history_length(params.configuration)
         validate_input_modes(message, self._card)
         if params.configuration.HasField("task_push_notification_config"):
@@ -364,11 +376,12 @@ class _Handler(RequestHandler):
                 raise errors.InvalidParamsError("this task belongs to another context")
             await job.answer(note)
             return job
-        # The ids follow from the message, so any worker gives a message that comes again the same task.
-        # Strangers may choose the same message id, so a new context also depends on the parts.
+        # Ids are derived from the message, so every worker maps a repeated message to the same task.
+        # Anonymous callers may choose the same message id, so a new context id also depends on the parts.
         conversation = message.context_id or _digest(self._kind, caller, note.id, note.parts)
         scope = _digest(self._kind, caller, conversation)
-        task, name = scope + _digest(scope, note.id), f"a2a:{quote(caller, '@')}:{quote(conversation, '@')}"
+        task = scope + _digest(scope, note.id)
+        name = f"a2a:{quote(caller, '@')}:{quote(conversation, '@')}"
         name = name if len(name) <= _NAME_MAX else f"{name[: _NAME_MAX - 33]}#{scope}"
         record = Record(task, conversation, f"{self._kind}/{name}", _text(_values(note)), [note])
         await self._client.call(self._keeper(caller, task), Open(record))
@@ -434,17 +447,22 @@ class _Handler(RequestHandler):
     ) -> types.ListTasksResponse:
         validate_history_length(params)
         validate_page_size(size := params.page_size if params.HasField("page_size") else 50)
-        if not (place := re.fullmatch(r"|(\d{1,12}\.\d{1,9})-([0-9a-f]{64})", params.page_token)):
+        if not (cursor := re.fullmatch(r"|(\d{1,12}\.\d{1,9})-([0-9a-f]{64})", params.page_token)):
             raise errors.InvalidParamsError("pageToken is not the nextPageToken of a page")
-        before = (float(place[1]), place[2]) if place[0] else (math.inf, "")
+        before = (float(cursor[1]), cursor[2]) if cursor[0] else (math.inf, "")
         state = types.TaskState.Name(params.status).removeprefix("TASK_STATE_").lower() if params.status else ""
-        # Without a caller and a context this is the keeper of no context, so strangers see no tasks of each other.
-        caller, since = context.state["caller"], params.status_timestamp_after.ToMicroseconds() / 1e6
+        # With neither a caller nor a context this keeper is empty, so anonymous callers cannot list each other's tasks.
+        caller = context.state["caller"]
+        since = params.status_timestamp_after.ToMicroseconds() / 1e6
         keeper = self._keeper(caller, _digest(self._kind, caller, params.context_id))
         with _as_protocol_errors():
             questions = await self._client.questions() if state in {"working", "input_required"} else ()
-            own = (each for each in questions if each.agent.startswith(f"{self._kind}/") and self._may_answer(each))
-            asking = [each.input_token.removeprefix("a2a-") for each in own]
+            own = (
+                question
+                for question in questions
+                if question.agent.startswith(f"{self._kind}/") and self._may_answer(question)
+            )
+            asking = [question.input_token.removeprefix("a2a-") for question in own]
             find = Find(params.context_id, state, asking, since, before, size + 1)
             records, total = await self._client.call(keeper, find, answer=tuple[list[Record], int])
             page = types.ListTasksResponse(page_size=size, total_size=total)

@@ -1,6 +1,6 @@
-"""The agents that keep A2A tasks and run them, so that a web worker holds nothing that a kill could lose.
+"""The agents that store and run A2A tasks, so that killing a web worker loses nothing.
 
-A `Runner` is busy as long as its task runs. So the tasks are in another agent, `Tasks`, which never waits.
+A `Runner` is busy while its task runs. Tasks are therefore stored in a separate agent, `Tasks`, which never blocks.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from participant import Agent, CallCancelled, CallFailed, Context, Rejected, han
 
 OPEN: Final = ("submitted", "working")
 KEPT: Final = 10_000
-"""Ended tasks that one `Tasks` keeps at least."""
+"""The minimum number of finished tasks that a `Tasks` agent retains."""
 ATTEMPTS: Final = 10
-"""To give a task to its agent. They take about a minute."""
+"""How often a runner tries to deliver a task to its agent. All attempts take about a minute."""
 
 
 @dataclass(frozen=True)
@@ -27,16 +27,16 @@ class Note:
     """A message of a task: the caller's first one, a question, or an answer."""
 
     id: str
-    """The caller's message id, or the token of a question."""
+    """The caller's message id, or a question id."""
     parts: str
-    """In the protocol's JSON."""
+    """The message parts as A2A JSON."""
     question: str = ""
-    """The token of the question that it is, or answers."""
+    """The id of the question that this message asks or answers."""
 
 
 @dataclass(frozen=True)
 class Record:
-    """A task."""
+    """The stored form of a task."""
 
     id: str
     context: str
@@ -52,7 +52,7 @@ class Record:
 @message("a2a.Open")
 @dataclass(frozen=True)
 class Open:
-    """Adds a task, unless it is known."""
+    """Adds a task, unless it already exists."""
 
     task: Record
 
@@ -60,18 +60,18 @@ class Open:
 @message("a2a.Add")
 @dataclass(frozen=True)
 class Add:
-    """Adds a message to a task, unless it is known."""
+    """Adds a message to a task, unless it is a duplicate."""
 
     task: str
     note: Note
     asked: list[str] = field(default_factory=list)
-    """For an answer: the tokens of the questions that are open."""
+    """For an answer: the ids of the open questions."""
 
 
 @message("a2a.Move")
 @dataclass(frozen=True)
 class Move:
-    """Gives a task its next state, unless it has ended. The reply is the text to work on, or None if there is no work."""
+    """Changes the state of an unfinished task. The reply is the text to process, or None if the task has finished."""
 
     task: str
     state: str
@@ -103,7 +103,7 @@ class Find:
 @message("a2a.Run")
 @dataclass(frozen=True)
 class Run:
-    """Has a task done."""
+    """Asks a runner to execute a task. `keeper` is the id of the `Tasks` agent that stores it."""
 
     keeper: str
     task: str
@@ -125,20 +125,21 @@ class Tasks(Agent, kind="a2a-tasks"):
         elif known.text != order.task.text:
             raise Rejected("this messageId came before with other parts: give each message an id of its own")
         if len(self.tasks) > KEPT * 1.1:
-            ended = sorted((each.updated, each.id) for each in self.tasks.values() if each.state not in OPEN)
+            ended = sorted((task.updated, task.id) for task in self.tasks.values() if task.state not in OPEN)
             for _, old in ended[:-KEPT]:
                 del self.tasks[old]
 
     @handler
     def _on_add(self, ctx: Context, add: Add) -> str:
-        """Returns the question of the message, or "" if it has none. An answer that comes again keeps its first question."""
-        task, note = self.tasks[add.task], add.note
-        if known := next((each for each in task.notes if each.id == note.id), None):
+        """Return the message's question id, or "" if it has none. A repeated answer keeps its original question."""
+        task = self.tasks[add.task]
+        note = add.note
+        if known := next((stored for stored in task.notes if stored.id == note.id), None):
             if known.parts != note.parts and not note.question:
                 raise Rejected("this messageId came before with other parts: give each message an id of its own")
             return known.question
         # A caller answers only what it has been shown.
-        question = note.question or next((each.id for each in reversed(task.notes) if each.id in add.asked), "")
+        question = note.question or next((stored.id for stored in reversed(task.notes) if stored.id in add.asked), "")
         if not question or task.state not in OPEN:
             return ""
         self._save(ctx, replace(task, notes=[*task.notes, replace(note, question=question)]))
@@ -158,19 +159,19 @@ class Tasks(Agent, kind="a2a-tasks"):
     @handler(read_only=True)
     def _on_find(self, ctx: Context, find: Find) -> tuple[list[Record], int]:
         asking = set(find.asking)
-        found = [
-            each
-            for each in self.tasks.values()
-            if find.context in {"", each.context}
-            and find.state in {"", "input_required" if each.id in asking else each.state}
-            and each.updated >= find.since
+        matches = [
+            task
+            for task in self.tasks.values()
+            if find.context in {"", task.context}
+            and find.state in {"", "input_required" if task.id in asking else task.state}
+            and task.updated >= find.since
         ]
-        found.sort(key=lambda each: (each.updated, each.id), reverse=True)
-        return [each for each in found if (each.updated, each.id) < find.before][: find.size], len(found)
+        matches.sort(key=lambda task: (task.updated, task.id), reverse=True)
+        return [task for task in matches if (task.updated, task.id) < find.before][: find.size], len(matches)
 
 
 def ending(task: str, error: Exception) -> Move:
-    """The end of a task whose call has raised. The text of a failure may hold secrets, so the caller does not get it."""
+    """Return the final state of a task whose call raised. Error text may contain secrets, so it is withheld."""
     if type(error) is Rejected and {"tool", "error"} & vars(error).keys():  # an adapter quotes an error
         logging.getLogger("cleancut.a2a").warning("task %s is rejected: %s", task, error)
         return Move(
@@ -184,7 +185,7 @@ def ending(task: str, error: Exception) -> Move:
 
 
 class Runner(Agent, kind="a2a-runner"):
-    """Gives the tasks of one context to its agent, one after the other, and notes how they end."""
+    """Sends the tasks of one context to its agent sequentially, and records their outcomes."""
 
     @handler
     async def _on_run(self, ctx: Context, run: Run) -> None:
@@ -201,7 +202,7 @@ class Runner(Agent, kind="a2a-runner"):
                 end = Move(run.task, "failed", f"The agent's reply has no form in JSON: {error}")
             await ctx.call(run.keeper, end, timeout=None)
         except Exception as error:
-            # Such as a kind that nobody hosts, which may be about to start. The first failure is in the log.
+            # For example, the kind's host may still be starting. The first failure is logged.
             if ctx.attempt < ATTEMPTS:
                 raise
             await ctx.call(run.keeper, ending(run.task, error), timeout=None)

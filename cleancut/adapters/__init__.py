@@ -1,7 +1,7 @@
-"""What all adapters of agent frameworks share. With it you can write one for another framework.
+"""Building blocks shared by all framework adapters. Use them to write an adapter for another framework.
 
-The framework runs inside a turn. A model request is a `model_step`, a tool call a `tool_step`, and an approval a question
-(`approval`). Each kind that an adapter makes takes `Say` and `History`, so whoever talks to it need not know its framework.
+The framework runs inside a turn. A model request is a `model_step`, a tool call is a `tool_step`, and an `approval` is
+a question. Every kind that an adapter creates handles `Say` and `History`, so callers need not know its framework.
 """
 
 from __future__ import annotations

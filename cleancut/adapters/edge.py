@@ -1,20 +1,20 @@
-"""Judges an error that leaves a framework's run: the caller is told, or the turn gets another attempt.
+"""Decides whether an error from a framework's run rejects the message or retries the turn.
 
-The first row that fits counts:
+The first matching row applies:
 
-=================================================================  ==========================================
-a signal of Cleancut, such as a parked turn                        it goes on as it is
-`Rejected`, also wrapped by the framework                          told
-a tool has failed that must not be repeated                        told
-a model has refused the request                                    told
-a model's key or balance must be mended                            told if a caller waits, else another attempt
-a model has an outage                                              another attempt
-one of the framework's lasting errors                              told
-any other outage, such as a node's broken connection               another attempt
-anything else, such as a bug                                       told if it comes again and a caller waits
-=================================================================  ==========================================
+=====================================================  ==========================================
+a Cleancut control exception, such as a parked turn    propagates unchanged
+`Rejected`, even if the framework wrapped it           reject
+a non-repeatable tool failed                           reject
+the model refused the request                          reject
+invalid API key or exhausted balance                   reject if a caller waits, otherwise retry
+model outage                                           retry
+a permanent error of the framework                     reject
+another outage, such as a node's broken connection     retry
+anything else, such as a bug                           reject if it recurs and a caller waits
+=====================================================  ==========================================
 
-After the last row, the caller can retry with the same token: see `participant.agents.calls.retry_point`.
+After the last row, the caller can retry with the same idempotency key (`participant.agents.calls.retry_point`).
 """
 
 from __future__ import annotations
@@ -35,39 +35,40 @@ if TYPE_CHECKING:
 
 
 def verdict(error: BaseException, *, lasting: tuple[type[BaseException], ...] = ()) -> Rejected | None:
-    """What to tell the caller of an error that has ended a framework's run. None: raise it, for another attempt.
+    """Return the rejection for an error that ended a framework's run, or None to re-raise it and retry the turn.
 
-    Call it once, in the handler. Another attempt follows an outage, after the pause for which the server has asked. An
-    error that says nothing of itself is told once it has come at a second attempt. Such an error and a wrong key are
-    told only to a caller that waits: any other message stays with the failure policy. Keys are taken out of the error.
+    Call it once, in the handler. An outage is retried after the delay that the server requested. An unclassified error
+    is rejected from the second attempt on. Such an error and an invalid API key are rejected only if a caller waits;
+    other messages follow the failure policy. API keys are redacted from the error.
 
     Args:
-        error: As the framework has raised it.
-        lasting: The framework's errors that rest on recorded answers alone, such as a limit of calls or a guardrail.
-            They do not count if a request to a model has raised them.
+        error: The error that the framework raised.
+        lasting: Framework errors that depend only on recorded responses, such as a call limit or a guardrail. They are
+            not treated as permanent if a model request raised them.
 
     Returns:
-        It has the name of the error's class in ``error``. For a model's refusal it has ``status``, and for a tool's
-        failure ``tool``.
+        A rejection with the error's class name in ``error``. A model's refusal has ``status``, and a tool's failure
+        has ``tool``.
     """
-    errors, ctx = list(errors_in(error)), current()
-    if not isinstance(error, Exception) or any(isinstance(each, Parking | FencedError | NoHost) for each in errors):
+    errors = list(errors_in(error))
+    ctx = current()
+    if not isinstance(error, Exception) or any(isinstance(cause, Parking | FencedError | NoHost) for cause in errors):
         return None
-    told = next((each for each in errors if isinstance(each, Rejected)), None)
-    # A rejection that quotes no error is in the program's own words, which may have a link with a token on purpose.
-    if told is None or told.__cause__ or told.__context__:
+    rejection = next((cause for cause in errors if isinstance(cause, Rejected)), None)
+    # A rejection without a cause is the program's own text, which may deliberately contain a link with a token.
+    if rejection is None or rejection.__cause__ or rejection.__context__:
         hide_keys(error)
-    if (told := told or tool_failure(error)) is not None:
-        return told
-    of_models = [found for each in errors if (found := noted_failure(each)) is not None]
-    failure = most_hopeful(of_models) if of_models else Failure("unknown")
+    if (rejection := rejection or tool_failure(error)) is not None:
+        return rejection
+    model_failures = [found for cause in errors if (found := noted_failure(cause)) is not None]
+    failure = most_hopeful(model_failures) if model_failures else Failure("unknown")
     if failure.sort != "unknown":
         return rejection_for(error, failure)
     while isinstance(error, ExceptionGroup) and len(error.exceptions) == 1:
         error = error.exceptions[0]
-    lasts = not of_models and isinstance(error, lasting)
-    comes_again = ctx.attempt > 1 and ctx.is_call and failure_of(error, of_model=False).sort != "outage"
+    is_permanent = not model_failures and isinstance(error, lasting)
+    has_recurred = ctx.attempt > 1 and ctx.is_call and failure_of(error, of_model=False).sort != "outage"
     turn = cast("AgentHost", ctx.host).turn
-    if comes_again and not lasts and turn is not None:
+    if has_recurred and not is_permanent and turn is not None:
         turn.unclassified_error = error
-    return Rejected(describe(error), error=type(error).__name__) if lasts or comes_again else None
+    return Rejected(describe(error), error=type(error).__name__) if is_permanent or has_recurred else None

@@ -1,4 +1,4 @@
-"""Reads the error of any model's client: whether it passes, needs its account mended, or is the model's last word. Pure."""
+"""Classifies an error from any model client as an outage, an account problem or a permanent refusal. No I/O."""
 
 from __future__ import annotations
 
@@ -11,23 +11,23 @@ from typing import Any, Final, Literal, NamedTuple, TypeAlias
 from participant.agents.failures.pauses import errors_in, headers_of, said_by
 
 Sort: TypeAlias = Literal["outage", "account", "refusal", "unknown"]
-"""``outage``: it passes by itself. ``account``: it passes once somebody has mended a key or a balance. ``refusal``: the
-same request always gets it. ``unknown``: the error does not say."""
+"""``outage``: transient. ``account``: lasts until an API key or a balance is fixed. ``refusal``: the same request
+always fails. ``unknown``: cannot be classified."""
 
 _BROKEN: Final = re.compile(
     r"^(OSError|TransportError|ClientPayloadError|HTTPClientError|OperationalError|InterfaceError)$"
     r"|Connect(ion)?Error$|Timeout"
 )
-"""Classes of Python, of HTTP clients and of databases. They are known by name, so none has to be imported."""
+"""Connection errors of Python, HTTP clients and databases. They are matched by name, so none has to be imported."""
 _IN_ANSWER: Final = frozenset(
     {"APIError", "APIStatusError", "ModelAPIError", "ModelBehaviorError", "EventStreamError", "ResponseError"}
 )
-"""What clients and frameworks raise for a failure that comes after the status 200."""
+"""Errors that clients and frameworks raise for a failure inside a response with status 200."""
 _OF_ACCOUNT: Final = re.compile(
     r"insufficient_quota|credit balance is too low|billing_(error|hard_limit|not_active)|authentication_error"
     r"|API_KEY_INVALID|API key (not valid|expired)|ExpiredToken|specified (workspace )?API usage limits"
 )
-"""OpenAI says so with 429, and Anthropic, Google and Bedrock with 400."""
+"""Account problems. OpenAI reports them with status 429; Anthropic, Google and Bedrock with 400."""
 _OF_REQUEST: Final = re.compile(
     r"context_length_exceeded|exceeds the context window|invalid_request_error|invalid_prompt|[vV]alidationException"
     # All other codes of OpenAI's ResponseError, except server_error, rate_limit_exceeded and vector_store_timeout.
@@ -39,51 +39,55 @@ _OF_REQUEST: Final = re.compile(
 
 
 class Failure(NamedTuple):
-    """What an error says."""
+    """The classification of an error."""
 
     sort: Sort
     status: int = 0
-    """Of HTTP; 0: there is none."""
+    """The HTTP status, or 0 if there is none."""
 
 
 def failure_of(error: BaseException, *, of_model: bool = True) -> Failure:
-    """Read an error and those that are wrapped in it. `of_model`: it is known to come from a request to a model.
+    """Classify an error and its causes. `of_model` says that it came from a model request.
 
-    Of a group, as of a model with its fallbacks, the member counts that leaves most hope.
+    For an exception group, as from a model with fallbacks, the most retryable member decides.
     """
     errors = list(errors_in(error))
-    if group := next((each for each in errors if isinstance(each, BaseExceptionGroup)), None):
-        return most_hopeful([failure_of(each, of_model=of_model) for each in group.exceptions])
-    status, said = next(filter(None, map(_status, errors)), 0), " ".join(map(said_by, errors))
-    advice = next(filter(None, (headers_of(each).get("x-should-retry") for each in errors)), None)
-    classes = {cls.__name__ for each in errors for cls in type(each).__mro__}
+    if group := next((cause for cause in errors if isinstance(cause, BaseExceptionGroup)), None):
+        return most_hopeful([failure_of(member, of_model=of_model) for member in group.exceptions])
+    status = next(filter(None, map(_status, errors)), 0)
+    text = " ".join(map(said_by, errors))
+    should_retry = next(filter(None, (headers_of(cause).get("x-should-retry") for cause in errors)), None)
+    classes = {cls.__name__ for cause in errors for cls in type(cause).__mro__}
     sort: Sort = "unknown"
-    if status in {401, 402, 403} or (of_model and status in {0, 400, 429} and _OF_ACCOUNT.search(said)):
+    if status in {401, 402, 403} or (of_model and status in {0, 400, 429} and _OF_ACCOUNT.search(text)):
         sort = "account"
-    elif of_model and status in {0, 429} and "Request too large" in said:
+    elif of_model and status in {0, 429} and "Request too large" in text:
         # This request alone exceeds the account's tokens per minute, so waiting cannot help.
         return Failure("refusal", 429)
     elif status in {408, 409, 424, 429} or status >= 500:
-        sort = "account" if advice == "false" else "outage"
+        sort = "account" if should_retry == "false" else "outage"
     elif status:
-        sort = "outage" if advice == "true" else "refusal"
-    elif of_model and _OF_REQUEST.search(said):
-        sort, status = "refusal", 400
+        sort = "outage" if should_retry == "true" else "refusal"
+    elif of_model and _OF_REQUEST.search(text):
+        sort = "refusal"
+        status = 400
     elif any(map(_BROKEN.search, classes)) or (of_model and classes & _IN_ANSWER):
         sort = "outage"
     return Failure(sort, status)
 
 
 def most_hopeful(failures: list[Failure]) -> Failure:
-    """The one of several failures that decides whether there is another attempt."""
-    return min(failures, key=lambda each: ("outage", "account", "unknown", "refusal").index(each.sort))
+    """Return the most retryable of several failures."""
+    return min(failures, key=lambda failure: ("outage", "account", "unknown", "refusal").index(failure.sort))
 
 
 def _status(error: BaseException) -> int:
-    with suppress(Exception):  # it may be of any class, with any code of its own
+    with suppress(Exception):  # properties of an arbitrary error class may raise
         response: Any = getattr(error, "response", None)
         if isinstance(response, Mapping):
             response = SimpleNamespace(status=response.get("ResponseMetadata", {}).get("HTTPStatusCode"))  # botocore's
-        found = (getattr(each, name, None) for name in ("status_code", "status", "code") for each in (error, response))
-        return next((int(each) for each in found if isinstance(each, int) and 400 <= each < 600), 0)
+        codes = (
+            getattr(source, name, None) for name in ("status_code", "status", "code") for source in (error, response)
+        )
+        return next((int(code) for code in codes if isinstance(code, int) and 400 <= code < 600), 0)
     return 0

@@ -1,4 +1,7 @@
-"""Tells the requests and runs of a node or a tool apart by their input. `participant.agents.steps.inputs` has the rules."""
+"""Computes the digests that identify a model request or nested run inside a node or a tool.
+
+On replay, `participant.agents.steps.inputs` uses them to find the call's record even if the order has changed.
+"""
 
 # ruff: noqa: ANN401 - the input of any run
 
@@ -34,7 +37,7 @@ from participant.effects.entries import plain_name
 from participant.state.warn_once import warn_once
 
 _ENDS: Final = 16
-"""Of a longer list, so many items count at each end. A long conversation must cost no more than a short one."""
+"""How many items are digested at each end of a long list. This bounds the cost for a long conversation."""
 _VALUES_MAX: Final = 2_000
 _DEPTH_MAX: Final = 8
 _CLOSURE_DEPTH_MAX: Final = 3
@@ -43,7 +46,7 @@ _CREDENTIALS: Final = ("api_key", "token", "secret", "password")
 _PREVIEW_CHARS: Final = 1_000
 _SCALARS: Final = (str, bytes, int, float, Decimal, UUID, date, Enum, PurePath)
 _SAYS: Final = ("content", "parts", "url", "data", "file_id")
-"""The fields of a message or a file that count. The others have ids and times."""
+"""The fields of a message or a file that are digested. The others hold ids and timestamps."""
 _STEP: Final = "a {} gets its name"
 RUN_NAMED: Final = _STEP.format("run")
 _FIRST_STEPS: Final = {"graph": "node ", "task": "node ", "run": "model", "call": "tool "}
@@ -53,11 +56,14 @@ NAMES_ALL_RUNS: Final[ContextVar[object]] = ContextVar("cleancut step that names
 
 
 class Input(NamedTuple):
-    """Digests of what a request or a run is given."""
+    """Digests of the input of a request or a run."""
 
     exact: str
+    """Covers the input except for the current time."""
     topic: str
+    """Covers what the call is about. A call with another topic is never matched to a result automatically."""
     settings: bytes
+    """Covers system prompts, closures and library objects, which only a deploy may change."""
     shown_settings: str = ""
     """The system prompts, for operators. Closures and objects are not shown, since they may hold secrets."""
 
@@ -164,23 +170,30 @@ def _text(value: object, *, whole: bool = False, omitted: list[object] | None = 
 
 
 def _texts(value: Any, depth: int, *, whole: bool = False, omitted: list[object] | None = None) -> Iterator[str]:
-    """A message counts only by what it says. With `whole`, the program's other objects and the middle of lists count, too."""
+    """Flatten a value into strings. A message contributes only its content.
+
+    With `whole`, user-defined objects and the middle of long lists are included. If `omitted` is given, system messages
+    and library objects are collected there instead.
+    """
     sort = _sort_of(cast("Hashable", type(value)))
-    yield blake3(value).hexdigest() if type(value) is bytes else str(value) if sort == "scalar" else ""
+    if type(value) is bytes:
+        yield blake3(value).hexdigest()
+    else:
+        yield str(value) if sort == "scalar" else ""
     if not depth or sort == "scalar" or (sort in {"dict", "set"} and len(value) > _VALUES_MAX):
         return
     if sort == "list":
         if omitted is not None and isinstance(value, list):
             omitted.extend(filter(_is_system_message, value))
             value = [item for item in value if not _is_system_message(item)]
-        for each in value if whole or len(value) <= 2 * _ENDS else (len(value), *value[:_ENDS], *value[-_ENDS:]):
-            yield from _texts(each, depth - 1, whole=whole, omitted=omitted)
+        for element in value if whole or len(value) <= 2 * _ENDS else (len(value), *value[:_ENDS], *value[-_ENDS:]):
+            yield from _texts(element, depth - 1, whole=whole, omitted=omitted)
     elif sort == "set":
-        yield from sorted(str(each) for each in value if isinstance(each, _SCALARS))
+        yield from sorted(str(item) for item in value if isinstance(item, _SCALARS))
     elif sort == "dict":
         if is_message_dict(value):  # LangGraph gives it a random id
             value = {key: item for key, item in value.items() if key != "id"}
-        for pair in sorted(value.items(), key=lambda each: str(each[0])):
+        for pair in sorted(value.items(), key=lambda entry: str(entry[0])):
             yield from _texts(pair, depth, whole=whole, omitted=omitted)
     elif sort == "message":
         fields = _fields(value)
@@ -206,8 +219,8 @@ def _sort_of(cls: type) -> str:
 def _fields(value: Any) -> Mapping[str, Any]:
     if fields := getattr(value, "__dict__", None):
         return cast("Mapping[str, Any]", fields)
-    slots = (each for cls in type(value).__mro__ for each in vars(cls).values() if type(each) is MemberDescriptorType)
-    return {each.__name__: getattr(value, each.__name__, None) for each in slots}
+    slots = (slot for cls in type(value).__mro__ for slot in vars(cls).values() if type(slot) is MemberDescriptorType)
+    return {slot.__name__: getattr(value, slot.__name__, None) for slot in slots}
 
 
 def _preview(main: object, system_prompts: str) -> str:
@@ -227,13 +240,16 @@ class _Name(Work):
 
 
 class Naming:
-    """Finds a name for a run that its steps can go by. The name is the result of a step, whose argument is the run's input.
+    """Gives a nested run a name that is stable across replays, so that its steps find their records.
 
-    Make it in the task or thread that starts the run. `sort`: ``graph``, ``task``, ``run`` or ``call``.
+    The name is the result of a step whose argument is the run's input. Create this object in the task or thread that
+    starts the run. `sort` is ``graph``, ``task``, ``run`` or ``call``.
     """
 
     def __init__(self, sort: str) -> None:
-        self._sort, self._step, self._context = sort, _STEP.format(sort), INNER.get()
+        self._sort = sort
+        self._step = _STEP.format(sort)
+        self._context = INNER.get()
         self._lane = None if self._context is None else self._context.current_lane()
         self.memo: dict[str, str] = {}
         """Recorded with the name. After `name`, it has the value of the first run."""
@@ -249,13 +265,13 @@ class Naming:
         blocks: bool = False,
         secret: bool = False,
     ) -> str:
-        """The run's name, or "" if it is known by its place because a handler or an earlier release started it.
+        """Return the run's name, or "" if it is matched by position because a handler or an old release started it.
 
         Args:
             main: As for `input_of`.
             also: As for `input_of`.
             subject: What the run is about, besides `main`. Default: `also`.
-            settings: They distinguish runs that are otherwise equal. A deploy may change those outside `subject`.
+            settings: Configuration that distinguishes otherwise equal runs, but may change between replays.
             agent: As for `input_of`.
             recorded: The input comes straight from recorded state, so sleep cannot change it.
             blocks: The caller is a thread.
@@ -267,42 +283,42 @@ class Naming:
             subject = also
         if not recorded:
             stay_awake_in_step()
-        given = input_of(main, *also, subject=subject, whole=True, agent=None if recorded else agent)
+        digests = input_of(main, *also, subject=subject, whole=True, agent=None if recorded else agent)
         memo = json.dumps(self.memo) if self.memo else ""
-        shown = "()" if secret else _preview(main, given.shown_settings)
-        function = _Name(lambda: memo, shown=shown, topic=given.topic, settings=given.settings).drawn
-        texts = (_text(each, whole=True) for each in (main, *also, settings))
-        whole = timeless("\n".join([given.exact, *texts]), datetime.now().astimezone())
+        shown = "()" if secret else _preview(main, digests.shown_settings)
+        function = _Name(lambda: memo, shown=shown, topic=digests.topic, settings=digests.settings).drawn
+        texts = (_text(part, whole=True) for part in (main, *also, settings))
+        intent = timeless("\n".join([digests.exact, *texts]), datetime.now().astimezone())
         turn_run: Any = cast("InnerContext", self._context).top.run
         if not turn_run.has_unversioned_records():  # releases before 0.4.0 recorded intents without the settings
-            whole += given.settings.hex()
-        self._warn_of_twins(whole)
-        options: dict[str, Any] = {"name": self._step, "repeatable": True, "intent": whole, "diverged": "replay"}
+            intent += digests.settings.hex()
+        self._warn_of_twins(intent)
+        options: dict[str, Any] = {"name": self._step, "repeatable": True, "intent": intent, "diverged": "replay"}
         with setting(LANE, self._lane):
             if blocks:
-                record: str = current().blocking.step(function, given.exact, **options)
+                record: str = current().blocking.step(function, digests.exact, **options)
             else:
-                record = await awaited(current().step, function, given.exact, **options)
+                record = await awaited(current().step, function, digests.exact, **options)
         name, _, recorded_memo = record.partition(" ")
         self.memo = json.loads(recorded_memo or "{}")
         return name
 
     def _warn_of_twins(self, digest: str) -> None:
-        """Two runs may differ in what cannot be read, such as a tool's closure or a library's object."""
+        """Warn of runs with equal digests. They may differ in something unreadable, such as a private attribute."""
         context: Any = self._context
         with setting(LANE, None):
             if context.before is not None and context.current_lane().count(digest):
                 warn_once(
-                    f"{plain_name(context.step_name)} runs again, and starts several {self._sort}s whose input looks the same. "
-                    "They get their records by their order. Start them in a fixed order, or put what differs into their input"
+                    f"{plain_name(context.step_name)} runs again, and starts several {self._sort}s whose input looks "
+                    "the same. They are matched by position. Start them in a fixed order, or make their inputs differ"
                 )
 
     def _is_stored(self) -> bool:
-        """Whether steps of this sort are recorded without a name before them, as those of 3126c19 are."""
+        """Whether this step's runs were recorded without naming steps, as by releases before 0.3.0."""
         context: Any = self._context
         if self._sort == "run" and NAMES_ALL_RUNS.get() is context:
             return False
         names = context.before.names.get(context.within, ()) if context.before else ()
         first = _FIRST_STEPS[self._sort]
-        named = any(_STEP.format(sort) in names for sort, each in _FIRST_STEPS.items() if each == first)
-        return not named and any(each.startswith(first) for each in names)
+        named = any(_STEP.format(sort) in names for sort, prefix in _FIRST_STEPS.items() if prefix == first)
+        return not named and any(name.startswith(first) for name in names)

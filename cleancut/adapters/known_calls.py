@@ -1,6 +1,6 @@
-"""What is known of the functions and classes that tools call. They are listed by name, so that no framework is imported.
+"""The functions and classes that the tool analyser (`tool_code`) knows, listed by name to avoid importing frameworks.
 
-A name stands for all below it: ``math`` has ``math.floor``. What is not listed is read, or counts as an act.
+A name includes its members: ``math`` covers ``math.floor``. Unlisted code is analysed, or counts as a side effect.
 These lists are frozen, like `tool_code`: add no names.
 """
 
@@ -28,33 +28,41 @@ GIVE_DATA: Final = {"math", "textwrap", "datetime"} | _names(
     langgraph="types.Command types.Send types.interrupt",
     pydantic_ai="messages settings usage",
 )
-"""They compute or log."""
+"""Calls that only compute or log, and return plain data."""
 PASS_ON: Final = _names(
     builtins="dict enumerate frozenset getattr list max min next reversed set sorted sum tuple zip",
     asyncio="runners.run tasks.as_completed tasks.create_task tasks.gather tasks.wait_for timeouts.timeout",
     copy="copy deepcopy",
     typing="cast",
 )
-"""They compute, too, and their result may hold any object that they were given."""
+"""Calls that only compute, but whose result may contain their arguments."""
 STEPS: Final = _names(
-    cleancut="adapters.tools.approval adapters.tools.approved adapters.tools.tool_step adapters.tools.tool_step_blocking",
+    cleancut=(
+        "adapters.tools.approval adapters.tools.approved adapters.tools.tool_step adapters.tools.tool_step_blocking"
+    ),
     participant="agents.context.Context agents.usage.report_usage",
 )
-"""All that they do is recorded."""
+"""Calls whose effects are all recorded."""
 RUNS: Final = _names(
     agents="run.Runner.run run.Runner.run_sync",
     langgraph="pregel.main.Pregel.invoke pregel.main.Pregel.ainvoke",
-    langchain_core="language_models.chat_models.BaseChatModel.invoke language_models.chat_models.BaseChatModel.ainvoke",
+    langchain_core=(
+        "language_models.chat_models.BaseChatModel.invoke language_models.chat_models.BaseChatModel.ainvoke"
+    ),
     pydantic_ai="agent.abstract.AbstractAgent.run agent.abstract.AbstractAgent.run_sync",
 )
-"""They are made of steps, and their adapter calls `run_has_ended` before they return."""
+"""Agent runs that are recorded as steps, and whose adapter calls `run_has_ended` before they return."""
 OTHER_RUNS: Final = _names(
     cleancut="adapters.models.model_step adapters.models.model_step_blocking",
     langgraph="pregel.main.Pregel.stream pregel.main.Pregel.astream",
-    langchain_core="language_models.chat_models.BaseChatModel.stream language_models.chat_models.BaseChatModel.astream",
-    pydantic_ai="agent.abstract.AbstractAgent.run_stream agent.Agent.iter direct.model_request direct.model_request_sync",
+    langchain_core=(
+        "language_models.chat_models.BaseChatModel.stream language_models.chat_models.BaseChatModel.astream"
+    ),
+    pydantic_ai=(
+        "agent.abstract.AbstractAgent.run_stream agent.Agent.iter direct.model_request direct.model_request_sync"
+    ),
 )
-"""They are made of steps, but nothing records their end."""
+"""Agent runs that are recorded as steps, but whose completion is not recorded."""
 
 MODEL: Final = "langchain_core.language_models.chat_models.BaseChatModel"
 _GRAPH: Final = "langgraph.pregel.main.Pregel"
@@ -66,15 +74,15 @@ MAKERS: Final = {
     "participant.agents.hosting.running.current": "participant.agents.context.Context",
     "pydantic_ai.agent.Agent": "pydantic_ai.agent.Agent",
 }
-"""Each only makes an object of this class."""
+"""Factories without side effects, mapped to the class that they return."""
 CHAINS: Final = {
     "RunnableSequence": "steps",
     "RunnableWithFallbacks": "runnables",
     "RunnableBindingBase": "bound",
 }
-"""Classes of LangChain that only run their members, and the attribute that has those."""
+"""LangChain classes that only run their members, mapped to the attribute that holds the members."""
 CONFIGURE: Final = frozenset({"bind", "bind_tools", "with_config", "with_retry", "with_structured_output"})
-"""Methods of LangChain that give the same model or graph with other settings."""
+"""LangChain methods that return the same model or graph with other settings."""
 
 OF_ANYTHING: Final = frozenset(
     {"endswith", "isoformat", "lower", "model_dump", "model_dump_json", "splitlines", "startswith", "strip", "upper"}
@@ -96,5 +104,5 @@ def name_of(thing: object) -> str:
 
 
 def is_among(name: str, names: frozenset[str] | set[str]) -> bool:
-    """Whether this name is listed, or one above it."""
+    """Whether this dotted name or one of its parents is listed."""
     return bool(name) and (name in names or is_among(name.rpartition(".")[0], names))

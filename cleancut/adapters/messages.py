@@ -1,4 +1,4 @@
-"""The messages that a conversation takes, whichever framework is behind it."""
+"""The messages that a conversation agent handles, independent of its framework."""
 
 # ruff: noqa: ANN401 - a part of a message in the form of any framework
 
@@ -11,12 +11,12 @@ from dataclasses import dataclass, field
 from typing import Any, Literal
 
 _MEDIA = {"image": "image/*", "audio": "audio/*", "video": "video/*"}
-"""For a part whose form says only that it is a picture, a sound or a film."""
+"""Fallback media types for a part that only says that it is an image, audio or video."""
 
 
 @dataclass(frozen=True)
 class Attachment:
-    """A picture, a document or another file in a `Say`. `of` makes one of bytes."""
+    """An image, a document or another file in a `Say`. Use `of` to create one from bytes."""
 
     url: str = ""
     """Where the model's provider fetches it, or a ``data:`` URL."""
@@ -24,19 +24,19 @@ class Attachment:
     """Such as ``application/pdf``. By default it is taken from the URL or the name."""
     name: str = ""
     file_id: str = ""
-    """In place of `url`, for a file that was uploaded to the provider."""
+    """Used instead of `url` for a file that was uploaded to the provider."""
     detail: str = ""
-    """Of a picture, for providers that take ``low`` or ``high``."""
+    """The image detail level, for providers that accept ``low`` or ``high``."""
 
     def __post_init__(self) -> None:
         if bool(self.url) == bool(self.file_id):
-            raise ValueError("an attachment needs either a url or a file_id; Attachment.of makes one of bytes")
+            raise ValueError("an attachment needs either a url or a file_id. For bytes, use Attachment.of")
         if not self.media_type:
             object.__setattr__(self, "media_type", _guessed(self.url, self.name))
 
     @classmethod
     def of(cls, data: bytes, media_type: str, name: str = "") -> Attachment:
-        """A file that travels with the message."""
+        """Create an attachment that is embedded in the message."""
         return cls(f"data:{media_type};base64,{base64.b64encode(data).decode()}", media_type, name)
 
 
@@ -44,43 +44,50 @@ def _guessed(url: str, name: str) -> str:
     return mimetypes.guess_type(url[:2000].partition("?")[0])[0] or mimetypes.guess_type(name)[0] or ""
 
 
-def _part(given: Any) -> str | Attachment:
-    """Reads the forms of OpenAI, Anthropic, LangChain and pydantic-ai. They differ mostly in names and in nesting."""
-    if isinstance(given, str | Attachment):
-        return given
-    flat = dict(given if isinstance(given, Mapping) else getattr(given, "__dict__", {}))
-    sort = str(flat.get("type") or flat.get("kind") or type(given).__name__)
+def _part(part: Any) -> str | Attachment:
+    """Convert a message part from the format of OpenAI, Anthropic, LangChain or pydantic-ai."""
+    if isinstance(part, str | Attachment):
+        return part
+    flat = dict(part if isinstance(part, Mapping) else getattr(part, "__dict__", {}))
+    part_type = str(flat.get("type") or flat.get("kind") or type(part).__name__)
     for inner in ("image_url", "file", "input_audio", "source"):
         flat |= flat.pop(inner) if isinstance(flat.get(inner), Mapping) else {}
 
     def first(*names: str) -> Any:
         return next(filter(None, map(flat.get, names)), "")
 
-    if "text" in sort and isinstance(text := flat.get("text", flat.get("content")), str):
+    if "text" in part_type and isinstance(text := flat.get("text", flat.get("content")), str):
         return text
-    url, name = first("url", "image_url", "file_url"), first("filename", "name")
+    url = first("url", "image_url", "file_url")
+    name = first("filename", "name")
     media = first("media_type", "mime_type", "_media_type") or (first("format") and f"audio/{first('format')}")
-    media = media or _guessed(url, name) or next((each for word, each in _MEDIA.items() if word in sort), "")
+    media = (
+        media or _guessed(url, name) or next((wildcard for word, wildcard in _MEDIA.items() if word in part_type), "")
+    )
     if data := first("data", "base64", "file_data"):
         data = data if isinstance(data, str) else base64.b64encode(data).decode()
-        url, media = (
-            (data, _guessed(data, name)) if data.startswith("data:") else (f"data:{media};base64,{data}", media)
-        )
+        if data.startswith("data:"):
+            url = data
+            media = _guessed(data, name)
+        else:
+            url = f"data:{media};base64,{data}"
     if not url and not first("file_id"):
-        raise TypeError(f"Say cannot take a part of the sort {sort}: give it texts, and an Attachment for each file")
+        raise TypeError(
+            f"Say cannot take a part of the sort {part_type}: give it texts, and an Attachment for each file"
+        )
     detail = first("detail") or (flat.get("vendor_metadata") or {}).get("detail", "")
     return Attachment(url, media, name, first("file_id"), detail)
 
 
 @dataclass(frozen=True, init=False)
 class Say:
-    """The user's next message. A bare `str` is sent as this, too. The reply is the agent's last text, or its typed output.
+    """The user's next message. A plain `str` is converted to this. The reply is the final text or the typed output.
 
-    The turn streams the model's words as `Words`, and may stream a `Line` for each tool call and its result.
+    The turn streams the model's text as `Words`, and may stream a `Line` for each tool call and its result.
 
     Args:
-        text: Or a list of texts and files, each an `Attachment` or in the form of its framework.
-        parts: More of these, which follow the text.
+        text: A string, or a list of strings and files. A file is an `Attachment`, or a part in a framework's format.
+        parts: Further strings and files, which follow the text.
 
     Raises:
         TypeError: A part is neither a text nor a file.
@@ -131,13 +138,13 @@ class History:
 
 @dataclass(frozen=True)
 class Line:
-    """One message of a conversation, for people."""
+    """One entry of a conversation's human-readable transcript."""
 
     role: Literal["user", "assistant", "call", "result"]
     """``call``: the model calls a tool. ``result``: what the tool has returned."""
     text: str
-    """Of a call: its arguments as JSON. A file of the user's stands there as ``[name]``."""
+    """For a call, its arguments as JSON. An attached file appears as ``[name]``."""
     tool: str = ""
     """The tool's name, for a call and a result."""
 
-    __cleancut_unchanging__ = True  # so a turn need not look into each line of a long transcript
+    __cleancut_unchanging__ = True  # change detection can skip the lines of a long transcript

@@ -1,4 +1,4 @@
-"""A request to a model as a step, and which of its errors a retry can mend."""
+"""Runs a model request as a step, and decides which of its errors are retried."""
 
 # ruff: noqa: ANN401 - the results of any model
 
@@ -27,15 +27,15 @@ from protocol.limits import EFFECT_SHOWN_CHARS_MAX
 T = TypeVar("T")
 
 RETRY: Final = Retry(attempts=4, backoff=Backoff(first=0.25))
-"""Within the turn. A longer outage is left to the agent's failure policy."""
+"""Retries within the turn. A longer outage is left to the agent's failure policy."""
 _NOTE: Final = "cleancut_model_failure"
-"""An attribute of an error that has left a model's step. It is recorded with the error, whose response is not."""
+"""The error attribute that holds its classification. It is recorded with the error, unlike the HTTP response."""
 _WAIT_IN_TURN_NS: Final = 60_000_000_000
-"""A turn holds its agent. So a longer pause is left to the failure policy, which lets other messages go on."""
+"""A turn blocks its agent, so a longer backoff is left to the failure policy, which lets other messages proceed."""
 
 
 def shown_request(asked: str) -> str:
-    """What people see of a request, in place of its step's arguments. No word is cut, so a secret is still recognised."""
+    """Format a request for display. No word is cut, so that a secret can still be recognized and redacted."""
     text = asked
     if len(asked) > EFFECT_SHOWN_CHARS_MAX:
         half = EFFECT_SHOWN_CHARS_MAX // 2 - 50
@@ -44,45 +44,47 @@ def shown_request(asked: str) -> str:
 
 
 def noted_failure(error: BaseException) -> Failure | None:
-    """What a model's step has read in this error; None: it has not left such a step."""
+    """Return the classification that a model step attached to this error, or None if no model step raised it."""
     return Failure(*note) if (note := vars(error).get(_NOTE)) else None
 
 
 def rejection_for(error: BaseException, failure: Failure) -> Rejected | None:
-    """What a caller is told of a model's failure; None: the request is to be made again."""
-    unattended = isinstance(turn := TURN_CONTEXT.get(), Context) and not turn.is_call
+    """Return the rejection for a model failure, or None if the request should be retried."""
+    turn = TURN_CONTEXT.get()
+    unattended = isinstance(turn, Context) and not turn.is_call
     if failure.sort in {"outage", "unknown"} or (failure.sort == "account" and unattended):
         return None
-    # The text of a group only counts its members.
-    said = next((each for each in errors_in(error) if not isinstance(each, BaseExceptionGroup)), error)
-    how = f" with status {failure.status}" if failure.status else ""
+    # An exception group's message only counts its members.
+    cause = next((inner for inner in errors_in(error) if not isinstance(inner, BaseExceptionGroup)), error)
+    with_status = f" with status {failure.status}" if failure.status else ""
     return Rejected(
-        f"the model has refused the request{how}: {said}", status=failure.status, error=type(error).__name__
+        f"the model has refused the request{with_status}: {cause}", status=failure.status, error=type(error).__name__
     )
 
 
 def refusal(error: BaseException) -> Rejected | None:
-    """What to raise in place of a client's error that no retry can mend. It has ``status``. Keys are taken out of both.
+    """Return a `Rejected` with ``status`` for a permanent client error, or None. API keys are redacted from both.
 
-    That is any 4xx but 408, 409, 424 and 429. A wrong key or an empty balance counts only if a caller waits.
+    Any 4xx except 408, 409, 424 and 429 is permanent. An invalid key or an empty balance counts only if a caller waits.
     """
     hide_keys(error)
     return rejection_for(error, noted_failure(error) or failure_of(error))
 
 
 class _Request(Work):
-    """A step tries again after any error. But one that is no outage, such as a bug, must not be paid for again."""
+    """The function of a model step. It restricts the step's retries to outages, since every attempt costs money."""
 
     __cleancut_no_files__ = True
-    """What changes in a workspace meanwhile is an outside edit."""
+    """Workspace changes during the request are external edits."""
 
     def __init__(
         self, run: Callable[[], Any], name: str, codec: Codec | None, retry: Retry | None, asked: str, about: object
     ) -> None:
         digests = about if isinstance(about, Input) else Input("", "", b"")
         super().__init__(run, shown=shown_request(asked), topic=digests.topic, settings=digests.settings)
-        self._given, self._attempts = retry, 0
-        # A copy for this step alone, which looks at it after each error.
+        self._given = retry
+        self._attempts = 0
+        # The step reads its policy after each error, so `_plan` can adjust this private copy.
         self._retry = retry and msgspec.structs.replace(retry)
         limit = {} if retry else {"timeout": None}
         self.settings: dict[str, Any] = dict(name=name, repeatable=True, codec=codec, retry=self._retry, **limit)
@@ -107,10 +109,10 @@ class _Request(Work):
                 self._plan(self._given, failure, asked_pause_ns(error))
             raise
 
-    def _plan(self, given: Retry, failure: Failure, asked_ns: int) -> None:
+    def _plan(self, policy: Retry, failure: Failure, asked_ns: int) -> None:
         self._attempts += 1
-        pause = max(given.backoff.wait_ns(self._attempts), asked_ns) / 1e9
-        msgspec.structs.force_setattr(cast("Retry", self._retry), "backoff", Backoff(first=pause, maximum=pause))
+        backoff = max(policy.backoff.wait_ns(self._attempts), asked_ns) / 1e9
+        msgspec.structs.force_setattr(cast("Retry", self._retry), "backoff", Backoff(first=backoff, maximum=backoff))
         if failure.sort != "outage" or asked_ns > _WAIT_IN_TURN_NS:
             msgspec.structs.force_setattr(cast("Retry", self._retry), "attempts", 1)
 
@@ -124,22 +126,23 @@ class _Request(Work):
 
     @contextmanager
     def own_errors(self) -> Iterator[None]:
-        """Goes around the step. Its record may be a refusal, if it was made with retries."""
+        """Wrap the step. Without retries, convert a recorded refusal back into the client's original error."""
         try:
             yield
         except Rejected as rejected:
-            if self._retry is not None or (own := rejected.__cause__) is None or "status" not in vars(rejected):
+            original = rejected.__cause__
+            if self._retry is not None or original is None or "status" not in vars(rejected):
                 raise
-            vars(own)[_NOTE] = ["refusal", vars(rejected)["status"]]
-            raise own from own.__cause__
+            vars(original)[_NOTE] = ["refusal", vars(rejected)["status"]]
+            raise original from original.__cause__
 
 
 @contextmanager
 def in_client(model: object) -> Iterator[None]:
     """Wrap the call of a model, inside its step. A truncated or failed stream raises an error.
 
-    A library's client starts tasks and timers for each connection, or even each word. No steps race in these, so a later run
-    need not repeat their order, and they get no lanes.
+    A library's client starts tasks and timers for each connection, or even each token. They run no steps, so replay
+    need not reproduce their order, and they share one lane (the identity of a task in the replay history).
     """
     is_library = hasattr(model, "__module__") and not is_of_the_program(model)
     # A program's own model may handle its client's error, and answer in another way.
@@ -157,8 +160,10 @@ def can_stream(model: object, whole: str, streamed: str) -> bool:
 
 
 def _about(ctx: Context, about: object) -> object:
-    # Steps without arguments are all equal, so one could take the answer of another lane. A UUID belongs to its lane.
-    return str(ctx.uuid()) if about is None else about.exact if isinstance(about, Input) else about
+    if about is None:
+        # Steps without arguments are all equal, so one could take another lane's response. UUIDs are generated by lane.
+        return str(ctx.uuid())
+    return about.exact if isinstance(about, Input) else about
 
 
 async def model_step(
@@ -172,24 +177,25 @@ async def model_step(
 ) -> T:
     """Make a request to a model as a `repeatable` step of the current turn.
 
-    When the turn runs again, it gets the answer that was recorded at the same place of its lane, even if the prompt has
-    changed. So name the lane with ``ctx.lane`` where the framework starts its tasks in any order.
+    On replay it returns the response recorded at the same position in its lane (its task or thread), even if the prompt
+    has changed. If the framework starts its tasks in varying order, name the lane with ``ctx.lane``.
 
     Args:
-        request: Makes the request, and reads a stream to its end. It shows words with ``current().stream(word)``.
-        about: Plain data that says which request this is, such as a digest of its messages. With it, the answer is also
+        request: Sends the request, and reads a stream to its end. It can publish text with ``current().stream(word)``.
+        about: Plain data that identifies the request, such as a digest of its messages. With it, the response is also
             found if the request has moved to another lane.
-        asked: What the model is asked, for the history. Give the part that is new, such as the last message.
-        name: Of the step.
-        codec: For an answer that cannot be saved as it is.
-        retry: For outages, with no pause shorter than the server asks for. After the last attempt the client's error is
-            raised. None is for adapters: one attempt, no time limit, and always the client's own error. `verdict`
-            judges that if it leaves the run.
+        asked: The prompt to show in the history. Pass only the new part, such as the last message.
+        name: The step's name.
+        codec: Encodes a response that cannot be saved directly.
+        retry: The policy for outages. The backoff is never shorter than the server requests. After the last attempt the
+            client's error is raised. Adapters pass None for one attempt, no timeout, and always the client's own
+            error, which `verdict` classifies if it ends the run.
 
     Raises:
-        Rejected: As by `refusal`. Let it through to the caller.
+        Rejected: The model refused the request (see `refusal`). Let it propagate to the caller.
     """
-    ctx, work = current(), _Request(request, name, codec, retry, asked, about)
+    ctx = current()
+    work = _Request(request, name, codec, retry, asked, about)
     with work.own_errors():
         return cast("T", await awaited(ctx.step, work.awaiting, _about(ctx, about), **work.settings))
 
@@ -204,6 +210,7 @@ def model_step_blocking(
     retry: Retry | None = RETRY,
 ) -> T:
     """`model_step` for a thread and a plain function."""
-    ctx, work = current(), _Request(request, name, codec, retry, asked, about)
+    ctx = current()
+    work = _Request(request, name, codec, retry, asked, about)
     with work.own_errors():
         return cast("T", ctx.blocking.step(work.blocking, _about(ctx, about), **work.settings))

@@ -1,4 +1,4 @@
-"""Makes steps of the runs that start in a node or a custom model. Those in tools are handled by `tool_step`."""
+"""Records agent runs that start inside a node or a custom model as steps. `tool_step` does the same inside tools."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""Lets a tool that was cut off in the run of an agent be called again, where that certainly repeats no act (P7, P14).
+"""Resumes a tool that was interrupted during a nested agent run, if that cannot repeat a side effect (P7, P14).
 
-What a tool does by itself is in no step. `tool_code` says how many runs end before its first act, and two empty steps
-record that stretch: one before the tool's function begins, and one before the last of these runs returns. The tool is
-called again only if the first is recorded and the second is not. So the code that has run decides, also after a deploy.
+A tool's own code is not recorded. `tool_code` finds how many agent runs finish before its first side effect. Two empty
+steps mark this safe section: one before the tool starts, and one before the last of those runs returns. The tool is
+called again only if just the first marker is recorded. So the code that actually ran decides, even after a deploy.
 """
 
 from __future__ import annotations
@@ -23,17 +23,19 @@ _STRETCH: Final[ContextVar[Stretch | None]] = ContextVar("cleancut harmless stre
 
 
 class Stretch:
-    """The part of one tool call in which it has not acted. `reading`: None if the tool has a rule of its own."""
+    """Tracks the safe section of one tool call. `reading` is its source analysis, or None if it has a declared rule."""
 
     def __init__(self, tool: str, reading: Reading | None) -> None:
-        self._tool, self._has_rule, self._reading = tool, reading is None, reading or Reading()
+        self._tool = tool
+        self._has_rule = reading is None
+        self._reading = reading or Reading()
         self._runs_left = self._reading.runs_ended
         self._context: object = None
         self._has_opened = self.is_open = False
         self._is_running = False
 
     def again(self, steps: list[str]) -> bool | InDoubt:
-        """For `WithSteps`."""
+        """Decide from its recorded steps whether the tool may be called again. Implements `WithSteps.again`."""
         if self._has_rule:
             return False
         if self._is_running:
@@ -43,13 +45,14 @@ class Stretch:
             return self.is_open
         where = f" ({self._reading.act})" if self._reading.act else ""
         return InDoubt(
-            f"beside running an agent, the tool may have acted by itself{where}. If you say that it did not happen, it is "
-            f"called again and that agent goes on. If a second call never does harm, say cut_off={{{self._tool!r}: 'repeat'}}"
-        )  # fmt: skip
+            f"besides running an agent, the tool may have acted by itself{where}. If you settle it as not happened, it "
+            "is called again and that agent resumes. If a second call is always safe, "
+            f"declare cut_off={{{self._tool!r}: 'repeat'}}"
+        )
 
     @contextmanager
     def entered(self) -> Iterator[None]:
-        """Goes around the tool's function, inside its step."""
+        """Wrap the tool's function, inside its step."""
         context = self._context = INNER.get()
         if not self._has_rule and isinstance(context, InnerContext) and context.before is not None:
             # After a drain the tool may continue with another effect ledger, where no claim leads to `again`.
@@ -62,14 +65,14 @@ class Stretch:
             self._is_running = False
 
     def first_step(self) -> str:
-        """The step to take before the function; "": none."""
+        """Return the name of the marker step to record before the function, or ""."""
         if self._reading.is_resumable:
             self._has_opened = self.is_open = True
             return HARMLESS
-        return self.step_after_run(recorded=False)  # earlier code may have opened the stretch
+        return self.step_after_run(recorded=False)  # an earlier code version may have opened the section
 
     def step_after_run(self, *, recorded: bool) -> str:
-        """The step to take before the tool's own code goes on; "": none."""
+        """Return the name of the marker step to record before the tool's own code continues, or ""."""
         if not self._has_opened or INNER.get() is not self._context:
             return ""
         self._runs_left -= 1
@@ -84,7 +87,7 @@ async def _nothing() -> None:
 
 
 async def record(name: str) -> None:
-    """Take the step that a `Stretch` has named."""
+    """Record a marker step, unless the name is empty."""
     if name:
         await awaited(current().step, _nothing, name=name, repeatable=True)
 
@@ -96,7 +99,7 @@ def record_blocking(name: str) -> None:
 
 
 async def run_has_ended(*, recorded: bool = True) -> None:
-    """Call it before a run returns its result. Call it with ``recorded=False`` before one begins that is not made of steps."""
+    """Call this before a run returns, or with ``recorded=False`` before starting a run that is not recorded."""
     if (stretch := _STRETCH.get()) is not None:
         await record(stretch.step_after_run(recorded=recorded))
 

@@ -1,10 +1,10 @@
-"""Reads a tool's source, to find how far it certainly does nothing but compute and run agents (P14).
+"""Analyses a tool's source, to find how far it provably only computes and runs agents (P14).
 
-A call is harmless only if `known_calls` lists it, or if it goes to a function that is harmless when read in the same way.
-Any other call is an *act*, and so is a change of an object that the tool has not made. Reading an attribute or an item
-is no act, and neither is an operator on the tool's arguments.
+A call is harmless only if `known_calls` lists it, or if the same analysis finds its target harmless. Any other call is
+an *act* (a possible side effect), and so is mutating an object that the tool did not create. Reading an attribute or
+an item is harmless, and so is applying an operator to the tool's arguments.
 
-Names are looked up as they are bound now. A local name stands for all that was ever assigned to it.
+This is an abstract interpreter. Globals have their current values, and a local has every value ever assigned to it.
 
 This analysis is frozen. Released programs rely on it, so it stays, but it must not learn to accept more code: programs
 declare safe tools with ``cut_off=``. Change it only where it takes a side effect for harmless.
@@ -35,15 +35,15 @@ from cleancut.adapters.constructors import default_factories
 from cleancut.adapters.known_calls import is_among, name_of
 
 MADE_OF_STEPS: Final = "__cleancut_made_of_steps__"
-"""An attribute of the functions from `once` and `as_tool`."""
+"""Marks the functions returned by `once` and `as_tool`."""
 _NODES_MAX: Final = 5_000
-"""Reading so many holds the event loop for about 10 ms."""
+"""Analysing this many AST nodes blocks the event loop for about 10 ms."""
 _DEPTH_MAX: Final = 6
 _PLAIN: Final = (str, bytes, int, float, bool, NoneType)
 _COLLECTIONS: Final = (list, tuple, set, frozenset, dict)
 _Definition: TypeAlias = ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda
 _Values: TypeAlias = list[Any]
-"""All that an expression may be: real objects, and the stand-ins below."""
+"""The possible values of an expression: real objects, or the abstract values below."""
 
 
 class _Some(Enum):
@@ -70,11 +70,11 @@ class Reading:
     """What a tool does up to its first act."""
 
     act: str = ""
-    """The place and the text of that act; "": there is none."""
+    """The source text and line of the first act, or "" if there is none."""
     runs_an_agent: bool = False
     takes_steps: bool = False
     runs_ended: int = 0
-    """So many runs have certainly returned before the act."""
+    """How many agent runs have certainly returned before the act."""
     calls: set[str] = dataclasses.field(default_factory=set)
     nodes: int = 0
 
@@ -85,20 +85,20 @@ class Reading:
 
     @property
     def only_steers(self) -> bool:
-        """Whether the tool does nothing but make a ``Command`` of LangGraph, which changes the graph's state."""
+        """Whether the tool only builds a LangGraph ``Command``, which changes the graph's state."""
         return "langgraph.types.Command" in self.calls and not (self.act or self.runs_an_agent or self.takes_steps)
 
 
 class _Act(Exception):
-    """Ends the reading."""
+    """Stops the analysis at a possible side effect."""
 
 
 def read(function: object) -> Reading:
-    """Read a tool's function or method, without calling it."""
+    """Analyse a tool's function or method without calling it."""
     reading = Reading()
     try:
         _Scope(reading, None, 0).apply(function, None, {}, awaited=True)
-    except Exception:  # noqa: BLE001 - any object may raise when it is looked at, and then nothing is known of it
+    except Exception:  # noqa: BLE001 - inspecting an arbitrary object may raise, which counts as an act
         reading.act = reading.act or "its source cannot be read"
     return reading
 
@@ -108,29 +108,30 @@ def _parsed(source: str) -> tuple[ast.Module, list[CodeType]]:
     with warnings.catch_warnings(action="ignore"):  # the import has shown them
         codes = [compile(tree := ast.parse(source), "", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT, dont_inherit=True)]
     for code in codes:
-        codes.extend(each for each in code.co_consts if isinstance(each, CodeType))
+        codes.extend(constant for constant in code.co_consts if isinstance(constant, CodeType))
     return tree, codes
 
 
 @functools.lru_cache(4096)
 def _definition(code: CodeType, file: str) -> _Definition | None:
-    """A deploy may have changed the file since the import. So the source counts only if it compiles to this very code."""
+    """Find a function's AST. A deploy may have changed the file, so it must compile to the loaded code object."""
     tree, codes = _parsed("".join(linecache.getlines(file)))
-    found = [
-        each
-        for each in ast.walk(tree)
-        if isinstance(each, _Definition)
-        and getattr(each, "name", "<lambda>") == code.co_name
-        and [*getattr(each, "decorator_list", ()), each][0].lineno == code.co_firstlineno
+    matches = [
+        node
+        for node in ast.walk(tree)
+        if isinstance(node, _Definition)
+        and getattr(node, "name", "<lambda>") == code.co_name
+        and [*getattr(node, "decorator_list", ()), node][0].lineno == code.co_firstlineno
     ]
-    return found[0] if len(found) == 1 and code in codes else None
+    return matches[0] if len(matches) == 1 and code in codes else None
 
 
 def _is_data(hint: Any) -> bool:
-    origin, members = typing.get_origin(hint), typing.get_args(hint)
+    origin = typing.get_origin(hint)
+    members = typing.get_args(hint)
     if origin is typing.Annotated:  # a framework may fill such a parameter with any object
-        marks = [name_of(each if isinstance(each, type) else type(each)) for each in members[1:]]
-        return any(each.endswith(".InjectedState") for each in marks) or _is_data(members[0])
+        marks = [name_of(mark if isinstance(mark, type) else type(mark)) for mark in members[1:]]
+        return any(mark.endswith(".InjectedState") for mark in marks) or _is_data(members[0])
     if origin in {*_COLLECTIONS, typing.Union, UnionType}:
         return all(map(_is_data, members))
     return hint in _PLAIN or origin is typing.Literal
@@ -142,8 +143,8 @@ def _need(harmless: object) -> None:
 
 
 def _distinct(values: Iterable[Any]) -> _Values:
-    some = (_Some.DATA if type(each) in _PLAIN else each for each in values)
-    return list({id(each): each for each in some}.values())
+    abstracted = (_Some.DATA if type(value) in _PLAIN else value for value in values)
+    return list({id(value): value for value in abstracted}.values())
 
 
 def _items(value: Any) -> _Values:
@@ -158,19 +159,22 @@ def _bases(value: Any) -> list[str]:
 
 
 class _Scope:
-    """One call of a function."""
+    """The abstract state of one function call."""
 
     def __init__(self, reading: Reading, function: Any, depth: int) -> None:
-        self._reading, self._function, self._depth = reading, function, depth
+        self._reading = reading
+        self._function = function
+        self._depth = depth
         self.names: dict[str, _Values] = {}
         self.returns: _Values = []
         self.certain = True
-        """Whatever runs later in the tool has come through this place."""
+        """Every path to later code in the tool passes through the current point."""
         self.on_loop = False
 
     @contextmanager
     def _perhaps(self, *, only: bool = True) -> Iterator[None]:
-        before, self.certain = self.certain, self.certain and not only
+        before = self.certain
+        self.certain = self.certain and not only
         yield
         self.certain = before
 
@@ -193,17 +197,17 @@ class _Scope:
     def _statement(self, node: ast.AST) -> Any:
         match node:
             case ast.Assign([ast.Tuple(targets)], ast.Tuple(parts)) if not any(
-                isinstance(each, ast.Starred) for each in parts
+                isinstance(part, ast.Starred) for part in parts
             ):
-                for one, values in zip(targets, [*map(self.of, parts)], strict=True):
-                    self._bind([one], values)
+                for element, values in zip(targets, [*map(self.of, parts)], strict=True):
+                    self._bind([element], values)
             case ast.Assign(targets, value):
                 self._bind(targets, self.of(value))
             case ast.AnnAssign(target, _, given):
                 self._bind([target], self.all([given]))
             case ast.AugAssign(target, _, value):
-                _need(all(each is _Some.DATA or each is _Some.OWN for each in self.of(target)))
-                self._bind([target], [each if each is _Some.DATA else _Some.OWN for each in self.of(value)])
+                _need(all(possible is _Some.DATA or possible is _Some.OWN for possible in self.of(target)))
+                self._bind([target], [possible if possible is _Some.DATA else _Some.OWN for possible in self.of(value)])
             case ast.Return(given):
                 self.returns += self.all([given]) or [_Some.DATA]
             case ast.For(target, over) | ast.AsyncFor(target, over) | ast.comprehension(target, over):
@@ -212,15 +216,15 @@ class _Scope:
             case ast.While(test, body, otherwise):
                 self._loop([test, *body, *otherwise])
             case ast.withitem(ast.Call() as manager, name):
-                _need(all(each is _Some.DATA or each is _Some.OWN for each in self.of(manager)))
+                _need(all(possible is _Some.DATA or possible is _Some.OWN for possible in self.of(manager)))
                 self._bind([name] if name else [], [_Some.DATA])
             case ast.FunctionDef(name, decorator_list=[]) | ast.AsyncFunctionDef(name, decorator_list=[]):
                 self._bind([ast.Name(name)], self._local(node))
             case ast.Import(names) | ast.ImportFrom(_, names, 0):
-                for each in names:
-                    found = sys.modules[getattr(node, "module", each.name)]  # a first import runs any code
-                    found = getattr(found, each.name) if isinstance(node, ast.ImportFrom) else found
-                    self._bind([ast.Name(each.asname or each.name)], [found])
+                for alias in names:
+                    imported = sys.modules[getattr(node, "module", alias.name)]  # a first import runs any code
+                    imported = getattr(imported, alias.name) if isinstance(node, ast.ImportFrom) else imported
+                    self._bind([ast.Name(alias.asname or alias.name)], [imported])
             case ast.If() | ast.Try() | ast.ExceptHandler() | ast.Assert() | ast.With() | ast.AsyncWith():
                 self._bind([ast.Name(getattr(node, "name", None) or "")], [_Some.OBJECT])
                 with self._perhaps():
@@ -230,7 +234,7 @@ class _Scope:
                 self.all(ast.iter_child_nodes(node))
 
     def _loop(self, body: Iterable[ast.AST]) -> None:
-        """A later round sees what an earlier one has assigned."""
+        """Repeat until no variable gains a value, since later iterations see earlier assignments."""
         before = -1
         with self._perhaps():
             while before < (before := sum(map(len, self.names.values()))):
@@ -241,22 +245,23 @@ class _Scope:
             if isinstance(target, ast.Name):
                 self.names[target.id] = _distinct([*self.names.get(target.id, ()), *values])
             elif isinstance(target, ast.Tuple | ast.List):
-                self._bind(target.elts, [item for each in values for item in _items(each)])
+                self._bind(target.elts, [item for value in values for item in _items(value)])
             else:
-                _need(isinstance(target, ast.Subscript) and all(each is _Some.OWN for each in self.of(target.value)))
+                _need(isinstance(target, ast.Subscript) and all(value is _Some.OWN for value in self.of(target.value)))
                 self.of(target)
 
     def _each(self, over: ast.expr) -> _Values:
         values = self.of(over)
-        _need(all(isinstance(each, _Some) or type(each) in _COLLECTIONS for each in values))
-        return [item for each in values for item in _items(each)]
+        _need(all(isinstance(value, _Some) or type(value) in _COLLECTIONS for value in values))
+        return [item for value in values for item in _items(value)]
 
     def _local(self, definition: _Definition) -> _Values:
         self.all([*definition.args.defaults, *definition.args.kw_defaults])
         return [_Local(definition, self)]
 
     def _name(self, name: str) -> _Values:
-        code, function = self._function.__code__, self._function
+        code = self._function.__code__
+        function = self._function
         if name in self.names or name in code.co_varnames or name in code.co_cellvars:
             return self.names.get(name) or [_Some.OBJECT]
         if name in code.co_freevars:
@@ -264,31 +269,36 @@ class _Scope:
         return [function.__globals__[name] if name in function.__globals__ else function.__builtins__[name]]
 
     def _expression(self, node: ast.expr) -> _Values:
-        parts = [each for each in ast.iter_child_nodes(node) if isinstance(each, ast.expr)]
+        parts = [child for child in ast.iter_child_nodes(node) if isinstance(child, ast.expr)]
         match node:
             case ast.Name(name):
                 return self._name(name)
             case ast.Attribute(owner, name):
-                return [found for each in self.of(owner) for found in self._attribute(each, name)]
+                return [attribute for possible in self.of(owner) for attribute in self._attribute(possible, name)]
             case ast.Subscript(owner, index):
-                owners, _ = self.of(owner), self.of(index)
+                owners = self.of(owner)
+                _ = self.of(index)
                 if isinstance(index, ast.Slice):
                     return owners
-                return [item for each in owners for item in self._values(each)]
+                return [item for possible in owners for item in self._values(possible)]
             case ast.Starred(over):
                 return self._each(over)
-            case ast.Await(made):
-                values = self.of(made, awaited=True)
-                _need(isinstance(made, ast.Call) or all(each is _Some.OWN or each is _Some.DATA for each in values))
-                return [_Some.OBJECT if each is _Some.OWN else each for each in values]
+            case ast.Await(operand):
+                values = self.of(operand, awaited=True)
+                _need(
+                    isinstance(operand, ast.Call)
+                    or all(possible is _Some.OWN or possible is _Some.DATA for possible in values)
+                )
+                return [_Some.OBJECT if possible is _Some.OWN else possible for possible in values]
             case ast.NamedExpr(target, value):
                 self._bind([target], values := self.of(value))
                 return values
             case ast.Lambda():
                 return self._local(node)
             case ast.ListComp() | ast.SetComp() | ast.DictComp() | ast.GeneratorExp():
-                _need(not any(isinstance(each, ast.NamedExpr) for each in ast.walk(node)))
-                around, self.names = self.names, dict(self.names)
+                _need(not any(isinstance(child, ast.NamedExpr) for child in ast.walk(node)))
+                around = self.names
+                self.names = dict(self.names)
                 with self._perhaps():
                     self.all([*node.generators, *parts])
                 self.names = around
@@ -304,14 +314,14 @@ class _Scope:
                 return values
             case ast.List() | ast.Tuple() | ast.Set() | ast.Dict():
                 return [_Some.OWN]
-            case ast.BinOp() if not all(isinstance(each, _Some) or type(each) in _COLLECTIONS for each in values):
+            case ast.BinOp() if not all(isinstance(value, _Some) or type(value) in _COLLECTIONS for value in values):
                 _need(
                     isinstance(node.op, ast.BitOr)
-                    and any("langchain_core" in str(_bases(each)) or isinstance(each, _Chain) for each in values)
+                    and any("langchain_core" in str(_bases(value)) or isinstance(value, _Chain) for value in values)
                 )
                 return [_Chain(values)]
             case ast.BinOp() | ast.UnaryOp():
-                return [each if isinstance(each, _Some) else _Some.OWN for each in values]
+                return [value if isinstance(value, _Some) else _Some.OWN for value in values]
             case _:
                 _need(isinstance(node, ast.Constant | ast.JoinedStr | ast.FormattedValue | ast.Compare | ast.Slice))
                 return [_Some.DATA]
@@ -328,83 +338,91 @@ class _Scope:
         if isinstance(owner, _Instance) and (owner.of.__name__, name) == ("ToolRuntime", "state"):
             return [_Some.DATA]
         cls = owner.of if isinstance(owner, _Instance) else type(owner)
-        found = inspect.getattr_static(cls if isinstance(owner, _Instance) else owner, name, _Some.OBJECT)
-        if isinstance(found, FunctionType) and found is inspect.getattr_static(cls, name, None):
-            return [MethodType(found, owner)]
-        if isinstance(found, property):
-            return self.apply(found.fget, [[owner]], {}, awaited=False)
-        return [_Some.OBJECT if isinstance(owner, _Instance) else found]
+        attribute = inspect.getattr_static(cls if isinstance(owner, _Instance) else owner, name, _Some.OBJECT)
+        if isinstance(attribute, FunctionType) and attribute is inspect.getattr_static(cls, name, None):
+            return [MethodType(attribute, owner)]
+        if isinstance(attribute, property):
+            return self.apply(attribute.fget, [[owner]], {}, awaited=False)
+        return [_Some.OBJECT if isinstance(owner, _Instance) else attribute]
 
-    # --- calls ------------------------------------------------------------------------------------------------------------
+    # --- calls ---
 
     def _call(self, node: ast.Call, *, awaited: bool) -> _Values:
         method = node.func.attr if isinstance(node.func, ast.Attribute) else ""
         owners = self.of(node.func.value if isinstance(node.func, ast.Attribute) else node.func)
-        given, named = [*map(self.of, node.args)], {each.arg or "**": self.of(each.value) for each in node.keywords}
-        if any(isinstance(each, ast.Starred) for each in node.args):
-            given = [[*each, _Some.OBJECT] for each in given]  # nobody knows which parameter gets which
+        given = [*map(self.of, node.args)]
+        named = {keyword.arg or "**": self.of(keyword.value) for keyword in node.keywords}
+        if any(isinstance(argument, ast.Starred) for argument in node.args):
+            given = [[*values, _Some.OBJECT] for values in given]  # the parameter positions are unknown
         with self._perhaps(only=len(owners) > 1):
             if method:
-                return [found for each in owners for found in self._method(each, method, given, named, awaited=awaited)]
-            return [found for each in owners for found in self.apply(each, given, named, awaited=awaited)]
+                return [
+                    result for owner in owners for result in self._method(owner, method, given, named, awaited=awaited)
+                ]
+            return [result for callee in owners for result in self.apply(callee, given, named, awaited=awaited)]
 
     def _method(
         self, owner: Any, name: str, given: list[_Values], named: dict[str, _Values], *, awaited: bool
     ) -> _Values:
         if isinstance(owner, _Some) or type(owner) in _COLLECTIONS:
-            allowed = (
-                known.OF_ANYTHING
-                if owner is _Some.OBJECT
-                else known.OF_COLLECTIONS
-                if owner is _Some.OWN
-                else known.OF_DATA
-            )
+            if owner is _Some.OBJECT:
+                allowed = known.OF_ANYTHING
+            elif owner is _Some.OWN:
+                allowed = known.OF_COLLECTIONS
+            else:
+                allowed = known.OF_DATA
             _need(name in allowed and not name.startswith("_"))
             self._callbacks(named)
             if name == "get":
-                return self._values(owner) + [each for default in given[1:] for each in default]
+                return self._values(owner) + [value for default in given[1:] for value in default]
             return [_Some.DATA if owner is _Some.DATA or name in known.OF_ANYTHING else _Some.OBJECT]
-        bases = [each.rpartition(".")[2] for each in _bases(owner) if each.startswith("langchain_core.")]
+        bases = [base.rpartition(".")[2] for base in _bases(owner) if base.startswith("langchain_core.")]
         if name in known.CONFIGURE and (bases or isinstance(owner, _Chain)):
             return [owner]
         members = owner.members if isinstance(owner, _Chain) else None
-        for attribute in (known.CHAINS[each] for each in bases if each in known.CHAINS):
+        for attribute in (known.CHAINS[base] for base in bases if base in known.CHAINS):
             members = [owner.bound] if attribute == "bound" else [*getattr(owner, attribute)]
         if members is not None:
             with self._perhaps(only=isinstance(owner, _Chain) or "RunnableWithFallbacks" in bases):
-                return [found for each in members for found in self._method(each, name, given, named, awaited=awaited)]
+                return [
+                    result for member in members for result in self._method(member, name, given, named, awaited=awaited)
+                ]
         if is_among(_bases(owner)[0], known.GIVE_DATA) and bases and name != "save":
             return [_Some.DATA]  # a prompt or a parser
         return [
-            found for each in self._attribute(owner, name) for found in self.apply(each, given, named, awaited=awaited)
+            result
+            for method in self._attribute(owner, name)
+            for result in self.apply(method, given, named, awaited=awaited)
         ]
 
     def _callbacks(self, named: dict[str, _Values]) -> None:
-        """``sorted(orders, key=pay)`` pays, and ``print(line, file=outbox)`` writes."""
-        _need("**" not in named and all(each is sys.stderr or each is sys.stdout for each in named.get("file", ())))
+        """Check arguments that cause effects, as in ``sorted(orders, key=pay)`` or ``print(line, file=outbox)``."""
+        _need("**" not in named and all(file is sys.stderr or file is sys.stdout for file in named.get("file", ())))
         with self._perhaps():
-            for each in (each for name in ("key", "default", "object_hook", "cls") for each in named.get(name, ())):
-                if each is not _Some.DATA:
-                    self.apply(each, [], {}, awaited=False)
+            for name in ("key", "default", "object_hook", "cls"):
+                for callback in named.get(name, ()):
+                    if callback is not _Some.DATA:
+                        self.apply(callback, [], {}, awaited=False)
 
     def apply(self, function: Any, given: list[_Values] | None, named: dict[str, _Values], *, awaited: bool) -> _Values:
-        """What a call may return. `given`: None for the tool itself, whose annotations say what it gets."""
-        name, reading = name_of(function), self._reading
+        """Return a call's possible results. `given` is None for the tool itself, whose annotations are used instead."""
+        name = name_of(function)
+        reading = self._reading
         reading.calls.add(name)
         if isinstance(function, _Local):
             return self._enter(function.definition, function.around, given or [], named, awaited=awaited)
         # `functools.wraps` gives any wrapper the name and the attributes of what it wraps.
-        home = getattr(function, "__globals__", {}).get("__name__", name).partition(".")[0]
-        name = name if home in {name.partition(".")[0], "cleancut", "contextlib", "typing_extensions"} else ""
+        package = getattr(function, "__globals__", {}).get("__name__", name).partition(".")[0]
+        name = name if package in {name.partition(".")[0], "cleancut", "contextlib", "typing_extensions"} else ""
         if name in known.RUNS or name in known.OTHER_RUNS:
-            waits = inspect.iscoroutinefunction(function)
+            is_async = inspect.iscoroutinefunction(function)
             _need(not (self.on_loop and name.endswith((".invoke", ".stream"))))  # it cannot wait for a step there
             reading.runs_an_agent = True
-            # A method that was bound before its adapter was imported does not tell of its end.
-            tells = name in known.RUNS and function.__code__ is pkgutil.resolve_name(name).__code__
-            reading.runs_ended += tells and self._is_certain() and (awaited or not waits)
+            # A method that was bound before its adapter was imported does not report its completion.
+            reports_end = name in known.RUNS and function.__code__ is pkgutil.resolve_name(name).__code__
+            reading.runs_ended += reports_end and self._is_certain() and (awaited or not is_async)
             return [_Some.DATA]
-        if (home == "cleancut" and getattr(function, MADE_OF_STEPS, False)) or is_among(name, known.STEPS):
+        if (package == "cleancut" and getattr(function, MADE_OF_STEPS, False)) or is_among(name, known.STEPS):
             reading.takes_steps = True
             return [_Some.DATA]
         if name in known.MAKERS:
@@ -418,8 +436,8 @@ class _Scope:
                 return [_instance(maker)]
             if name.startswith("asyncio.t") or function in (*_COLLECTIONS, sorted):
                 return [_Some.OWN]
-            plain = all(each is _Some.DATA for values in (*(given or ()), *named.values()) for each in values)
-            holds = name in known.PASS_ON or (isinstance(function, type) and home != "builtins")
+            plain = all(value is _Some.DATA for values in (*(given or ()), *named.values()) for value in values)
+            holds = name in known.PASS_ON or (isinstance(function, type) and package != "builtins")
             return [_Some.OBJECT if holds and not plain else _Some.DATA]
         if isinstance(function, type):
             factories = default_factories(function)
@@ -430,14 +448,17 @@ class _Scope:
             return [_Some.OBJECT]
         if function is asyncio.to_thread and given:
             with self._perhaps(only=not awaited or len(given[0]) > 1):
-                on_loop, self.on_loop = self.on_loop, False
-                found = [value for each in given[0] for value in self.apply(each, given[1:], named, awaited=False)]
+                on_loop = self.on_loop
+                self.on_loop = False
+                results = [
+                    value for callee in given[0] for value in self.apply(callee, given[1:], named, awaited=False)
+                ]
                 self.on_loop = on_loop
-            return found
+            return results
         return self._read_function(function, given, named, awaited=awaited)
 
     def _is_certain(self) -> bool:
-        """A ``return`` ends the tool, but that of a function which it has called lets it go on."""
+        """Whether later code must pass this point. An earlier ``return`` in a helper function may bypass it."""
         return self.certain and not (self.returns and self._depth > 1)
 
     def _read_function(
@@ -445,7 +466,7 @@ class _Scope:
     ) -> _Values:
         owner = [[function.__self__]] if isinstance(function, MethodType) else []
         function = function.__func__ if owner else function
-        # The standard library ends in C soon, and its files are long to parse.
+        # The standard library soon leads to C code, and its files are slow to parse.
         _need(
             isinstance(function, FunctionType)
             and function.__globals__.get("__name__", "").partition(".")[0] not in sys.stdlib_module_names
@@ -460,14 +481,18 @@ class _Scope:
         self, definition: _Definition, around: _Scope, given: list[_Values], named: dict[str, _Values], *, awaited: bool
     ) -> _Values:
         _need(self._depth < _DEPTH_MAX)
-        scope, taken = _Scope(self._reading, around._function, self._depth + 1), definition.args
-        waits = isinstance(definition, ast.AsyncFunctionDef)
-        scope.certain, scope.on_loop = self._is_certain() and (awaited or not waits), self.on_loop or waits
-        in_order = [each.arg for each in (*taken.posonlyargs, *taken.args)]
-        names = [*in_order, *(each.arg for each in taken.kwonlyargs)]
-        scope.names = around.names | {each.arg: [_Some.OWN] for each in (taken.vararg, taken.kwarg) if each}
+        scope = _Scope(self._reading, around._function, self._depth + 1)
+        signature = definition.args
+        is_async = isinstance(definition, ast.AsyncFunctionDef)
+        scope.certain = self._is_certain() and (awaited or not is_async)
+        scope.on_loop = self.on_loop or is_async
+        positional = [parameter.arg for parameter in (*signature.posonlyargs, *signature.args)]
+        names = [*positional, *(parameter.arg for parameter in signature.kwonlyargs)]
+        scope.names = around.names | {
+            parameter.arg: [_Some.OWN] for parameter in (signature.vararg, signature.kwarg) if parameter
+        }
         scope.names |= {name: named.get(name, [_Some.OBJECT]) for name in names} | dict(
-            zip(in_order, given, strict=False)
+            zip(positional, given, strict=False)
         )
         if isinstance(definition, ast.Lambda):
             return scope.of(definition.body)

@@ -1,4 +1,7 @@
-"""A tool call as a step, and any agent of the cluster as a tool."""
+"""Runs tool calls as steps, asks for approvals, and exposes agents of the cluster as tools.
+
+A tool's ``cut_off`` rule (`CutOff`) says what happens if a crash interrupts it.
+"""
 
 # ruff: noqa: ANN401 - the arguments and results of any tool
 
@@ -44,22 +47,22 @@ T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
 
 CutOff: TypeAlias = Literal["doubt", "tell", "repeat"]
-"""What happens to a tool call that was cut off. ``doubt``: the turn waits until a person has settled the step. ``tell``:
-the model gets `UNKNOWN` as the result. ``repeat``: the call is made again."""
+"""What happens to an interrupted tool call. ``doubt``: the turn waits until an operator settles the step. ``tell``: the
+model gets `UNKNOWN` as the result. ``repeat``: the tool is called again."""
 UNKNOWN: Final = "The call was interrupted. It may or may not have taken effect: check before you repeat it."
-"""What the model is told of a tool call that was cut off."""
+"""The result that the model receives for an interrupted tool call."""
 ONCE_RULE: Final = "__cleancut_cut_off__"
-"""The attribute in which a function from `once` has its rule."""
+"""The attribute that holds the rule of a function decorated with `once`."""
 _RAISED_BY: Final = "raised by the tool "
 _ADAPTERS: Final = {"agents.run_config": "openai_agents", "pydantic_ai": "pydantic_ai", "langgraph.pregel": "langgraph"}
-"""By a module of their frameworks."""
+"""Maps a module of each framework to its adapter."""
 ANSWERS: Final[ContextVar[tuple[object, ...]]] = ContextVar("cleancut answers of a tool call", default=())
-"""What people have answered a tool that restarts after each question. With other answers it is another call."""
+"""The answers given to a tool that restarts after each question. Different answers make it a different call."""
 _RULES: Final[ContextVar[ToolRules | None]] = ContextVar("cleancut rules of tools", default=None)
 
 
 class _Unsaid(str):  # noqa: SLOT000 - a str can have no slots
-    """The rule ``doubt`` where nobody has given one. Such a tool goes on if its code has only run agents."""
+    """The default rule ``doubt``. Unlike a declared one, it lets a tool resume if it has only run agents."""
 
     reading: Reading
 
@@ -71,54 +74,56 @@ def _checked(rule: object) -> CutOff:
 
 
 class ToolRules:
-    """Reads the argument ``cut_off=`` that every adapter takes.
+    """Interprets the ``cut_off=`` argument that every adapter accepts.
 
     Args:
-        cut_off: One `CutOff` for all tools, or one for each name: ``{"search": "repeat", "*": "tell"}``. A tool without a
-            rule is repeated if it is harmless, goes on if it has only run agents, and is in doubt otherwise.
+        cut_off: One `CutOff` for all tools, or one per name: ``{"search": "repeat", "*": "tell"}``. A tool without a
+            rule is repeated if it is harmless, resumes if it has only run agents, and is otherwise in doubt.
 
     Raises:
-        ValueError: A rule is none of the three.
+        ValueError: A rule is invalid.
     """
 
     def __init__(self, cut_off: CutOff | Mapping[str, CutOff] | None = None) -> None:
-        given = {} if cut_off is None else cut_off if isinstance(cut_off, Mapping) else {"*": cut_off}
+        if cut_off is None:
+            cut_off = {}
+        given = cut_off if isinstance(cut_off, Mapping) else {"*": cut_off}
         self.declared = {name: _checked(rule) for name, rule in given.items()}
         """The rules that the program has given, by tool name."""
 
     def of(self, name: str, function: object = None, *, harmless: bool = False, hints: object = None) -> CutOff:
-        """The rule of a tool, to be given to `tool_step` as it is.
+        """Return a tool's rule. Pass it to `tool_step` unchanged.
 
         Args:
             name: The tool's name.
-            function: The tool's function. One from `as_tool` or `once` is made of steps, so it is always repeated. The
-                source of any other says whether it acts beside the agents that it runs.
-            harmless: Its framework knows that it can be repeated, as of a handoff.
-            hints: Its annotations from MCP, as a dict or an object. It is harmless if it is read-only or idempotent.
+            function: The tool's function. One from `as_tool` or `once` consists of steps, so it is always repeated. Any
+                other is analysed for side effects outside the agents that it runs.
+            harmless: The framework knows that the tool can be repeated, as with a handoff.
+            hints: The tool's MCP annotations, as a dict or an object. A read-only or idempotent tool is harmless.
         """
         if getattr(function, MADE_OF_STEPS, False):
             return "repeat"
-        said = hints if isinstance(hints, Mapping) else getattr(hints, "__dict__", {})
+        annotations = hints if isinstance(hints, Mapping) else getattr(hints, "__dict__", {})
         marks = ("readOnlyHint", "idempotentHint", "read_only_hint", "idempotent_hint")
-        harmless = harmless or any(said.get(mark) is True for mark in marks)
+        harmless = harmless or any(annotations.get(mark) is True for mark in marks)
         if rule := self.declared.get(name) or self.declared.get("*"):
             return rule
         _load_adapters()
         if harmless or (reading := read(function)).only_steers:
             return "repeat"
-        unsaid = _Unsaid("doubt")
-        unsaid.reading = reading
-        return cast("CutOff", unsaid)
+        default = _Unsaid("doubt")
+        default.reading = reading
+        return cast("CutOff", default)
 
 
 def rules_around() -> ToolRules | None:
-    """Below `tool_step`: the rules of the run whose tool this is. A run that begins here is made of steps, and takes them."""
+    """Inside `tool_step`, return the enclosing run's rules. A nested run is recorded as steps, and inherits them."""
     rules = _RULES.get()
     return rules if rules is not None and in_turn() is not None else None
 
 
 def runs_in_steps(rules: ToolRules) -> AbstractContextManager[None]:
-    """Goes around the program's code in a step that is no tool. A run that begins there is made of steps, as one in a tool is."""
+    """Wrap user code in a step other than a tool call, so that the runs that it starts are recorded as steps."""
     _load_adapters()
     return setting(_RULES, rules)
 
@@ -143,7 +148,7 @@ def _settings(name: str, cut_off: CutOff, unknown: object, codec: Codec | None) 
         return unknown
 
     rules: dict[str, dict[str, Any]] = {"doubt": {}, "tell": {"resolve": tell}, "repeat": {"repeatable": True}}
-    # The model chooses the name, and may choose one that no step can have.
+    # The model chooses the name, which may not be a valid step name.
     return {"name": f"tool {ascii(name)[1:-1][:100]}", "codec": codec, "timeout": None, **rules[_checked(cut_off)]}
 
 
@@ -165,7 +170,9 @@ class _Call(Work):
     ) -> None:
         super().__init__(run, shown=f"({shown_arguments(arguments)})")
         self.__cleancut_equal_by__ = (_parsed(arguments), *ANSWERS.get())
-        self._name, self._cut_off, self._rules = name, cut_off, rules or _RULES.get() or ToolRules()
+        self._name = name
+        self._cut_off = cut_off
+        self._rules = rules or _RULES.get() or ToolRules()
         self._stretch = Stretch(name, getattr(cut_off, "reading", None))
         _load_adapters()
 
@@ -187,35 +194,35 @@ class _Call(Work):
 
     @contextmanager
     def around(self) -> Iterator[None]:
-        """Goes around the step, and says whose an error is."""
+        """Wrap the step, and mark errors that the tool itself raised."""
         try:
             yield
         except Parking as parking:
-            # The turn is parked whatever follows. A framework would give an error to its handlers, or to the model.
+            # The turn parks in any case. A framework would pass an ordinary error to its handlers or to the model.
             raise asyncio.CancelledError from parking
         except (NotDone, Rejected, FencedError, StoreError):
             raise
         except Exception as error:
-            # After an error of its agent's model, a further attempt can call the tool again, as after a crash.
-            goes_on = self._stretch.is_open and any(map(noted_failure, errors_in(error)))
-            if self._cut_off == "doubt" and not goes_on:
+            # If the nested agent's model failed, a retry can resume the tool, as after a crash.
+            can_resume = self._stretch.is_open and any(map(noted_failure, errors_in(error)))
+            if self._cut_off == "doubt" and not can_resume:
                 error.add_note(_RAISED_BY + self._name)
             raise
 
 
 def tool_failure(error: BaseException) -> Rejected | None:
-    """What to raise if the framework's run has ended with the error of a tool under the rule ``doubt``. It has ``tool``.
+    """Return a `Rejected` with ``tool`` if a tool under the rule ``doubt`` raised this error, and otherwise None.
 
-    A further attempt could not call that tool again. It would wait for a person, and hold up the whole conversation.
+    A retry could not call that tool again. It would wait for an operator, and block the whole conversation.
     """
-    for each in errors_in(error):
-        for note in getattr(each, "__notes__", ()):
+    for cause in errors_in(error):
+        for note in getattr(cause, "__notes__", ()):
             if note.startswith(_RAISED_BY):
                 tool = note.removeprefix(_RAISED_BY)
                 log.warning(
-                    "agent %s: tool %a has failed, so the message is rejected", current().self_id, tool, exc_info=each
+                    "agent %s: tool %a has failed, so the message is rejected", current().self_id, tool, exc_info=cause
                 )
-                return Rejected(f"tool {tool} has failed with {describe(each)}", tool=tool)
+                return Rejected(f"tool {tool} has failed with {describe(cause)}", tool=tool)
     return None
 
 
@@ -236,24 +243,25 @@ async def tool_step(
     rules: ToolRules | None = None,
     in_thread: bool = False,
 ) -> T:
-    """Run one tool call as a step of the current turn, in a lane of its own. An error of the tool is raised as it is.
+    """Run one tool call as a step of the current turn, in its own lane. The tool's errors propagate unchanged.
 
-    It has no time limit. `run` can take steps, call agents and ask questions. If the turn is parked, this raises
-    ``CancelledError``, so that no framework takes that for the tool's error.
+    There is no timeout. `run` may run steps, call agents and ask questions. If the turn is parked, this raises
+    ``CancelledError``, so that no framework mistakes that for a tool error.
 
     Args:
         name: The tool's name.
-        call_id: The id that the model has given the call. It must be the same when the turn runs again.
-        arguments: As the model has given them, as plain data. People see them if the step is in doubt.
+        call_id: The id that the model assigned to the call. It must be the same on replay.
+        arguments: The model's arguments, as plain data. Operators see them if the step is in doubt.
         run: Calls the tool.
-        cut_off: What `ToolRules.of` has given.
+        cut_off: The result of `ToolRules.of`.
         unknown: The result under the rule ``tell``: `UNKNOWN` in the form that `run` returns.
-        codec: For a result that cannot be saved as it is.
-        rules: For the runs inside the tool: see `rules_around`.
+        codec: Encodes a result that cannot be saved directly.
+        rules: The rules for runs nested in the tool. See `rules_around`.
         in_thread: `run` calls a plain function with ``asyncio.to_thread``. The step is then claimed only once a thread
             is reserved for that.
     """
-    ctx, call = current(), _Call(name, arguments, run, cut_off, rules)
+    ctx = current()
+    call = _Call(name, arguments, run, cut_off, rules)
     call.__cleancut_needs_thread__ = in_thread
     with ctx.lane(call_id), call.around():
         return cast("T", await awaited(ctx.step, call.awaiting, arguments, call_id, **call.settings(unknown, codec)))
@@ -271,18 +279,19 @@ def tool_step_blocking(
     rules: ToolRules | None = None,
 ) -> T:
     """`tool_step` for a thread and a plain function."""
-    ctx, call = current().blocking, _Call(name, arguments, run, cut_off, rules)
+    ctx = current().blocking
+    call = _Call(name, arguments, run, cut_off, rules)
     with ctx.lane(call_id), call.around():
         return cast("T", ctx.step(call.blocking, arguments, call_id, **call.settings(unknown, codec)))
 
 
 @dataclass(frozen=True)
 class Approval:
-    """A person's answer to the question whether a tool call may be made. A bare ``true`` or ``false`` will do, too."""
+    """The answer to a request to approve a tool call. A plain ``true`` or ``false`` is also accepted."""
 
     approved: bool
     reason: str = ""
-    """Of a refusal. The model reads it."""
+    """Why the call was refused. The model sees this."""
 
 
 async def approval(
@@ -317,21 +326,23 @@ async def ask_about(call_id: str, call: Mapping[str, object], answer: object, **
 
 
 async def approved(name: str, call_id: str, arguments: object) -> bool:
-    """`approval` for a framework that has no use for reasons."""
+    """Like `approval`, but return only the decision."""
     return (await approval(name, call_id, arguments)).approved
 
 
 def shortened(text: str, most: int = 1000) -> str:
-    """A text with at most so many of its characters, from both ends, and a note of what is left out."""
+    """Keep at most `most` characters from both ends of a text, and note how many were omitted."""
     if len(text) <= most:
         return text
-    return f"{text[: most - most // 4]}\n[{len(text) - most} characters are left out here]\n{text[len(text) - most // 4 :]}"
+    start = text[: most - most // 4]
+    end = text[len(text) - most // 4 :]
+    return f"{start}\n[{len(text) - most} characters are left out here]\n{end}"
 
 
 def _plain(tool: str, parameter: str, value: Any, objects: list[object], earlier: dict[str, str]) -> Any:
-    """An argument as plain data. Any other, such as a framework's context, counts by its class and joins `objects`.
+    """Convert an argument to plain data. If that fails, return its class name and append it to `objects`.
 
-    `earlier` gets the class name of an argument that release 0.3.0 did not take for plain data.
+    `earlier` receives the class name of an argument that release 0.3.0 did not treat as plain data.
     """
 
     def convert(part: Any) -> Any:
@@ -344,9 +355,9 @@ def _plain(tool: str, parameter: str, value: Any, objects: list[object], earlier
         return msgspec.to_builtins(value, enc_hook=convert, order="deterministic")
     except Exception:  # noqa: BLE001 - any object, with any code of its own
         warn_once(
-            f"tool {tool}: its argument {parameter} is a {type(value).__name__} that is no plain data, so it does not tell "
-            "one call from another. When a turn runs again, calls that differ only in it get their results by their "
-            f"order. Pass an id or a dataclass, or write @once(ignore=({parameter!r},)) if it is a framework's context"
+            f"tool {tool}: its argument {parameter} is a {type(value).__name__} that is not plain data, so it cannot "
+            "identify a call. On replay, calls that differ only in it are matched by position. Pass an id or a "
+            f"dataclass, or write @once(ignore=({parameter!r},)) if it is a framework's context"
         )
         objects.append(value)
         return type(value).__name__
@@ -359,49 +370,52 @@ def once(*, cut_off: CutOff = "doubt", ignore: tuple[str, ...] = ()) -> Callable
 def once(function: Any = None, /, *, cut_off: CutOff = "doubt", ignore: tuple[str, ...] = ()) -> Any:
     """Make each call of a tool a step, in any framework. Put it below the framework's own decorator.
 
-    A turn that runs again knows the call by its arguments, and gets the recorded result. The function may be ``async``. A
-    plain one must be called in a thread. Outside of turns it is called as it is, and the log says so once.
+    A replay recognizes the call by its arguments, and gets the recorded result. The function may be ``async``; a
+    synchronous one must be called in a thread. Outside a turn it is called directly, and one warning is logged.
 
     Args:
         function: The tool.
         cut_off: See `CutOff`.
-        ignore: Parameters that differ from run to run, and do not say which call it is.
+        ignore: Parameters that vary between runs and do not identify the call.
     """
     if function is None:
         return functools.partial(once, cut_off=_checked(cut_off), ignore=ignore)
-    signature, name = inspect.signature(function), function.__name__
+    signature = inspect.signature(function)
+    name = function.__name__
     settings = _settings(name, cut_off, UNKNOWN, None)
-    if strangers := set(ignore) - set(signature.parameters):
-        raise ValueError(f"once: {name} has no parameter {min(strangers)!r} to ignore")
+    if unknown := set(ignore) - set(signature.parameters):
+        raise ValueError(f"once: {name} has no parameter {min(unknown)!r} to ignore")
 
     def prepared(arguments: tuple[Any, ...], keywords: dict[str, Any]) -> tuple[Work, dict[str, Any]]:
         if TURN_CONTEXT.get() is None:
             warn_once(
-                f"tool {name} is called outside of a turn, so it is no step. If a handler has led to the call, a thread "
-                "between them has not copied the context variables: start it with contextvars.copy_context().run"
+                f"tool {name} is called outside of a turn, so it is not recorded. If a handler caused the call, a "
+                "thread has not copied the context variables: start it with contextvars.copy_context().run"
             )
         given = {
-            key: each for key, each in signature.bind(*arguments, **keywords).arguments.items() if key not in ignore
+            key: value for key, value in signature.bind(*arguments, **keywords).arguments.items() if key not in ignore
         }
         objects = [*values_bound_to(function), *([given.pop("self")] if "self" in given else ())]
         earlier: dict[str, str] = {}
-        counts = {key: _plain(name, key, value, objects, earlier) for key, value in given.items()}
+        plain_arguments = {key: _plain(name, key, value, objects, earlier) for key, value in given.items()}
         topic = ""
         if cut_off == "repeat":
-            topic = input_of(counts, whole=True).topic
+            topic = input_of(plain_arguments, whole=True).topic
             stay_awake_in_step()
         work = Work(functools.partial(function, *arguments, **keywords), tuple(objects), function, topic=topic)
         if earlier:
-            work.__cleancut_earlier_arguments__ = (counts | earlier,)
-        return work, counts
+            work.__cleancut_earlier_arguments__ = (plain_arguments | earlier,)
+        return work, plain_arguments
 
     async def awaiting(*arguments: Any, **keywords: Any) -> Any:
-        ctx, (work, counts) = in_turn(), prepared(arguments, keywords)
-        return await (work.awaiting() if ctx is None else awaited(ctx.step, work.awaiting, counts, **settings))
+        ctx = in_turn()
+        work, plain_arguments = prepared(arguments, keywords)
+        return await (work.awaiting() if ctx is None else awaited(ctx.step, work.awaiting, plain_arguments, **settings))
 
     def blocking(*arguments: Any, **keywords: Any) -> Any:
-        ctx, (work, counts) = in_turn(), prepared(arguments, keywords)
-        return work.blocking() if ctx is None else ctx.blocking.step(work.blocking, counts, **settings)
+        ctx = in_turn()
+        work, plain_arguments = prepared(arguments, keywords)
+        return work.blocking() if ctx is None else ctx.blocking.step(work.blocking, plain_arguments, **settings)
 
     tool = functools.wraps(function)(awaiting if inspect.iscoroutinefunction(function) else blocking)
     setattr(tool, MADE_OF_STEPS, True)
@@ -412,19 +426,20 @@ def once(function: Any = None, /, *, cut_off: CutOff = "doubt", ignore: tuple[st
 def as_tool(
     agent: str, description: str = "", *, name: str = "", timeout: float | None = None
 ) -> Callable[[str], Coroutine[Any, Any, str]]:
-    """Make any agent of the cluster that takes `Say` a tool: ``async def ask_research(request: str) -> str``.
+    """Expose an agent that handles `Say` as a tool: ``async def ask_research(request: str) -> str``.
 
-    Give the function to the framework like any other. A typed reply reaches the model as JSON. If the agent rejects the
-    message, fails for good, is cancelled or takes too long, the model is told so.
+    Pass the function to the framework like any other tool. A typed reply reaches the model as JSON. If the agent
+    rejects the message, fails permanently, is cancelled or times out, the model receives that as the result.
 
     Args:
-        agent: ``kind/name``. In ``"research/{name}"``, the name is that of the calling agent, so each conversation has its own.
-        description: Tells the model what the agent is good for.
-        name: Of the tool; default: ``ask_`` and the kind.
-        timeout: Seconds; None: no limit, since the agent may wait for a person.
+        agent: ``kind/name``. In ``"research/{name}"``, the calling agent's name is substituted, so each conversation
+            has its own agent.
+        description: Tells the model what the agent does.
+        name: The tool's name. The default is ``ask_`` followed by the kind.
+        timeout: In seconds. There is none by default, since the agent may wait for a person.
 
     Raises:
-        IllegalName: `agent` is no agent id.
+        IllegalName: `agent` is not a valid agent id.
     """
     kind = agent_id(agent.replace("{name}", "name")).partition("/")[0]
     name = name or "ask_" + re.sub(r"\W", "_", kind)

@@ -1,13 +1,13 @@
-"""What has happened since a user's message, and the one rule that closes it if the turn does not end well.
+"""Tracks the model responses and tool calls since a user's message, and closes them if the turn fails or is cancelled.
 
-The rule:
-    * A call that has a result keeps it. One that has begun is *not known*, and names what has been done inside it. Any
-      other is *not made*.
-    * Words that listeners were shown stay, as the model's last answer.
-    * Results that no model has read yet are shortened for it, since they may be why it has refused to go on.
-    * A message that has failed before it has led to anything is left out. It may be why it has failed.
+Model APIs require a result for every tool call. Closing follows these rules:
+    * A finished call keeps its result. A started call gets `UNKNOWN`, with a list of its nested calls. Any other call
+      gets `NOT_MADE`.
+    * Text that was streamed to listeners is kept as the model's last response.
+    * Results that the model has not read are shortened, since their size may have caused the failure.
+    * A message that failed without any effect or output is dropped, since it may have caused the failure.
 
-A `Transcript` is no state, so steps and threads may write into it.
+A `Transcript` is not agent state, so steps and threads may write to it.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ from cleancut.adapters.turns import setting
 from participant import NotDone, Restarted, Words, current
 
 NOT_MADE: Final = "The call was not made, because the turn ended before it."
-"""What the model is told of a tool call that certainly has had no effect."""
+"""The result that the model receives for a tool call that certainly had no effect."""
 _UNREAD_CHARS: Final = 2_000
-"""For all unread results together. It is little beside the smallest context window."""
+"""The budget for all unread results together. It is small compared with any context window."""
 _RESULT_CHARS_MIN: Final = 200
-"""Enough for a receipt, however many calls share the room."""
+"""The minimum per result, which is enough for a receipt."""
 
 
 class Call(Struct):
@@ -40,14 +40,14 @@ class Call(Struct):
     id: str
     tool: str
     arguments: str
-    """As JSON."""
+    """The arguments as JSON."""
     result: str | None = None
     begun: bool = False
-    """Set it back if the tool has stopped for an approval before it has acted."""
+    """The tool was started. Reset this if it stopped for an approval before it had any effect."""
     inner: Transcript | None = None
-    """Of the agents that run inside the tool."""
+    """The transcript of the agents that run inside the tool."""
     reworded: bool = False
-    """After `Transcript.closed`: the result is not the tool's own, so the framework's memory must get this one."""
+    """`Transcript.closed` replaced the result, so the framework's memory must be updated."""
 
     @property
     def acted(self) -> bool:
@@ -55,23 +55,24 @@ class Call(Struct):
         return self.begun or bool(self.inner and self.inner.done())
 
     def outcome(self) -> str:
-        """Its result, or what is known in place of one."""
+        """Return the result, or a description of what is known if there is none."""
         if self.result is not None:
             return self.result
-        inside = [f"{each.tool}({_short(each.arguments)}): {_short(each.outcome())}" for each in (self.inner.done() if self.inner else ())]  # fmt: skip
+        nested = self.inner.done() if self.inner else []
+        inside = [f"{call.tool}({_short(call.arguments)}): {_short(call.outcome())}" for call in nested]
         if inside:
             return "\n".join([UNKNOWN, "Inside it, these calls were made:", *inside])
         return UNKNOWN if self.begun else NOT_MADE
 
 
 class Answer(Struct):
-    """One answer of a model."""
+    """One model response."""
 
     text: str
     calls: list[Call] = []
     id: str = ""
     shown_only: bool = False
-    """The framework has not got it, but listeners have."""
+    """The text was streamed to listeners, but the framework never received it."""
 
 
 class _Shown(Struct, eq=False):
@@ -79,44 +80,46 @@ class _Shown(Struct, eq=False):
     whole: bool = False
 
 
-def _short(text: str, room: int = _RESULT_CHARS_MIN) -> str:
-    if len(text) <= room:
+def _short(text: str, limit: int = _RESULT_CHARS_MIN) -> str:
+    if len(text) <= limit:
         return text
-    return f"{text[:room]}\n[The other {len(text) - room} characters are left out, because the turn ended here.]"
+    return f"{text[:limit]}\n[The other {len(text) - limit} characters are left out, because the turn ended here.]"
 
 
 class Transcript(Struct):
-    """The end of a conversation that is still open. `current_transcript` gives that of the current turn."""
+    """The unfinished tail of a conversation. `current_transcript` returns the current turn's."""
 
     entries: list[Line | Answer] = []
     shown: list[_Shown] = []
     earlier: bool = False
-    """`take_settled` has taken a part away."""
+    """`take_settled` has removed earlier entries."""
 
     def said(self, message: Say | str) -> None:
         """Add a message of the user."""
         parts = message.content if isinstance(message, Say) else [message]
-        names = (f"[{each.name or each.media_type or 'file'}]" if isinstance(each, Attachment) else each for each in parts)  # fmt: skip
+        names = (
+            f"[{part.name or part.media_type or 'file'}]" if isinstance(part, Attachment) else part for part in parts
+        )
         self.entries.append(Line("user", " ".join(names)))
 
     def answered(self, text: str, calls: Iterable[tuple[str, str, str]] = (), *, answer_id: str = "") -> None:
-        """Add a model's whole answer, also if it comes from a record.
+        """Add a complete model response, whether live or replayed.
 
         Args:
-            text: Its words.
-            calls: The id, the tool and the arguments as JSON of each.
-            answer_id: An answer that is there under this id is not added again.
+            text: The response's text.
+            calls: The id, tool name and JSON arguments of each tool call.
+            answer_id: If a response with this id is already present, nothing is added.
         """
         self.forget_whole_words()
-        if not answer_id or all(each.id != answer_id for each in self._answers()):
-            self.entries.append(Answer(text, [Call(*each) for each in calls], answer_id))
+        if not answer_id or all(answer.id != answer_id for answer in self._answers()):
+            self.entries.append(Answer(text, [Call(*call) for call in calls], answer_id))
 
     def forget_whole_words(self) -> None:
-        """The framework has the answers of all requests that have ended, so their words need not be kept beside them."""
-        self.shown[:] = [each for each in self.shown if not each.whole]
+        """Drop the streamed text of finished requests, since the framework now has those responses."""
+        self.shown[:] = [stream for stream in self.shown if not stream.whole]
 
     def ended(self, call_id: str, result: str, tool: str = "") -> None:
-        """Add a call's result as the model gets it, also if that is a refusal. A later one replaces it."""
+        """Set a call's result as the model receives it, which may be a refusal. A later result replaces it."""
         if (call := self.find(call_id)) is not None:
             call.result = result
         else:
@@ -124,49 +127,60 @@ class Transcript(Struct):
 
     def find(self, call_id: str) -> Call | None:
         """The newest call with this id. Some models number their calls from 0 in each answer."""
-        answers = (each for each in reversed(self.entries) if isinstance(each, Answer))
-        return next((call for each in answers for call in each.calls if call.id == call_id), None)
+        answers = (entry for entry in reversed(self.entries) if isinstance(entry, Answer))
+        return next((call for answer in answers for call in answer.calls if call.id == call_id), None)
 
     def _answers(self) -> list[Answer]:
-        return [each for each in self.entries if isinstance(each, Answer)]
+        return [entry for entry in self.entries if isinstance(entry, Answer)]
 
     def done(self) -> list[Call]:
         """The calls that may have had an effect."""
-        return [call for each in self._answers() for call in each.calls if call.acted]
+        return [call for answer in self._answers() for call in answer.calls if call.acted]
 
     @property
     def led_to_something(self) -> bool:
         """Whether a tool may have acted, or a listener may have seen an answer."""
-        return self.earlier or bool(self.done()) or any(each.pieces for each in self.shown) or any(each.text for each in self._answers())  # fmt: skip
+        if self.earlier or self.done():
+            return True
+        return any(stream.pieces for stream in self.shown) or any(answer.text for answer in self._answers())
 
     def lines(self, *, closed: bool = False) -> list[Line]:
-        """For people. With `closed`, each call has a result, and the words that were shown follow."""
+        """Return the readable lines. With `closed`, every call has a result, and streamed text is appended."""
         lines: list[Line] = []
-        for each in [*self.entries, *self._last_words()] if closed else self.entries:
-            if isinstance(each, Line):
-                lines.append(each)
+        for entry in [*self.entries, *self._last_words()] if closed else self.entries:
+            if isinstance(entry, Line):
+                lines.append(entry)
                 continue
-            lines += [Line("assistant", each.text)] if each.text else []
-            lines += [Line("call", call.arguments, call.tool) for call in each.calls]
-            lines += [Line("result", call.outcome(), call.tool) for call in each.calls if closed or call.result is not None]  # fmt: skip
+            lines += [Line("assistant", entry.text)] if entry.text else []
+            lines += [Line("call", call.arguments, call.tool) for call in entry.calls]
+            lines += [
+                Line("result", call.outcome(), call.tool) for call in entry.calls if closed or call.result is not None
+            ]
         return lines
 
     def _last_words(self) -> list[Answer]:
-        return [Answer("".join(each.pieces), shown_only=True) for each in self.shown if each.pieces]
+        return [Answer("".join(stream.pieces), shown_only=True) for stream in self.shown if stream.pieces]
 
     def take_settled(self) -> list[Line]:
-        """Take away the lines that no closing can change: those before the last answer, and before any open call."""
+        """Remove and return the lines that closing cannot change: those before the last response and any open call."""
         self.forget_whole_words()
-        answers = [(at, each) for at, each in enumerate(self.entries) if isinstance(each, Answer)]
-        waiting = (at for at, each in answers if each is answers[-1][1] or any(call.result is None for call in each.calls))  # fmt: skip
+        answers = [(index, entry) for index, entry in enumerate(self.entries) if isinstance(entry, Answer)]
+        waiting = (
+            index
+            for index, answer in answers
+            if answer is answers[-1][1] or any(call.result is None for call in answer.calls)
+        )
         if not answers or (end := next(waiting)) == answers[0][0]:
             return []
-        settled, self.entries[:end], self.earlier = self.entries[:end], [], True
+        settled = self.entries[:end]
+        del self.entries[:end]
+        self.earlier = True
         return Transcript(settled).lines()
 
     def closed(self) -> list[Answer]:
-        """The answers as the model is to remember them: each call has a result."""
-        answers, closed = self._answers(), []
+        """Return the responses for the model's memory, with a result for every call."""
+        answers = self._answers()
+        closed = []
         for answer in answers:
             calls = []
             for call in answer.calls:
@@ -182,21 +196,21 @@ _CURRENT: Final[ContextVar[Transcript | None]] = ContextVar("cleancut transcript
 
 
 def current_transcript() -> Transcript:
-    """That of the turn, or of the tool call in which this code runs. Outside of conversations, one that nobody reads."""
+    """Return the transcript of the current turn or tool call. Outside a conversation, return a throwaway one."""
     return _CURRENT.get() or Transcript()
 
 
 def writing_into(target: Transcript) -> AbstractContextManager[None]:
-    """Make it the one that `current_transcript` gives."""
+    """Make `target` the current transcript within the block."""
     return setting(_CURRENT, target)
 
 
 @contextmanager
 def calling(call_id: str, tool: str, arguments: str) -> Iterator[Call]:
-    """Put this around a tool's step, and set the call's ``result`` in the block. Runs inside it get a transcript of their own."""
-    written = current_transcript()
-    if (call := written.find(call_id)) is None:
-        written.entries.append(Answer("", [call := Call(call_id, tool, arguments)]))
+    """Wrap a tool's step, and set the call's ``result`` in the block. Nested runs get their own transcript."""
+    transcript = current_transcript()
+    if (call := transcript.find(call_id)) is None:
+        transcript.entries.append(Answer("", [call := Call(call_id, tool, arguments)]))
     call.begun, call.inner = True, call.inner or Transcript()
     try:
         with writing_into(call.inner):
@@ -207,29 +221,31 @@ def calling(call_id: str, tool: str, arguments: str) -> Iterator[Call]:
 
 
 def aside() -> AbstractContextManager[None]:
-    """Put this around a run that is no part of the conversation, such as a summary. Its calls count for an open call, if any."""
-    answers = [each for each in current_transcript().entries if isinstance(each, Answer)][-1:]
-    if (call := next((call for each in answers for call in each.calls if call.result is None), None)) is None:
+    """Wrap a run outside the conversation, such as a summary. Its tool calls are attributed to an open call, if any."""
+    answers = [entry for entry in current_transcript().entries if isinstance(entry, Answer)][-1:]
+    if (call := next((call for answer in answers for call in answer.calls if call.result is None), None)) is None:
         return writing_into(Transcript())
     call.inner = call.inner or Transcript()
     return writing_into(call.inner)
 
 
 class Shown:
-    """The words of one request to a model. Call it with each piece."""
+    """Streams the text of one model request. Call it with each chunk."""
 
     def __init__(self, speaker: str) -> None:
-        self._ctx, self._step, self._speaker = current(), copy_context(), speaker
+        self._ctx = current()
+        self._step = copy_context()
+        self._speaker = speaker
         self.noted = _Shown()
 
     def __call__(self, words: str) -> None:
-        """Stream them as `Words` of the speaker."""
+        """Stream a chunk as `Words` from the speaker."""
         if words:
             self.noted.pieces.append(words)
             self._ctx.stream(Words(words, self._speaker))
 
     def take_back(self) -> None:
-        """Listeners get `Restarted`. This also works after the step, as for an answer that the program does not accept."""
+        """Retract the text by sending `Restarted`. This also works after the step, as for a rejected response."""
         if self.noted.pieces:
             self.noted.pieces.clear()
             self._step.run(self._ctx.stream, Restarted(f"an answer of {self._speaker or self._ctx.self_id} is void"))
@@ -237,11 +253,12 @@ class Shown:
 
 @contextmanager
 def showing(speaker: str) -> Iterator[Shown]:
-    """Put this around a request, inside its step, and show its words with what it gives.
+    """Wrap a request inside its step, and yield a `Shown` that streams its text.
 
-    If the request fails, its words are taken back, so listeners get `Restarted` before those of a retry or a fallback.
+    If the request fails, the text is retracted, so listeners get `Restarted` before that of a retry or a fallback.
     """
-    ctx, shown = current(), Shown(speaker)
+    ctx = current()
+    shown = Shown(speaker)
     current_transcript().shown.append(shown.noted)
     try:
         yield shown

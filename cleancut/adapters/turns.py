@@ -1,4 +1,4 @@
-"""Finds the turn for code that may also run without one, in a thread, or below a blocking handler."""
+"""Helpers for running steps from adapter code, which may be outside a turn, in a thread, or in a blocking handler."""
 
 # ruff: noqa: ANN401 - the results of any tool and any model
 
@@ -17,15 +17,15 @@ T = TypeVar("T")
 
 
 def in_turn() -> Context | None:
-    """`current` if steps can be taken here. None outside of turns, and inside a step that must not be repeated.
+    """Return `current` if steps can run here, or None outside a turn and inside a non-repeatable step.
 
     Raises:
-        LocalProtocolError: The turn that has started this code is over. What the code did now would not be recorded.
+        LocalProtocolError: The turn that started this code has ended, so further work would not be recorded.
     """
     if not isinstance(TURN_CONTEXT.get(), Context):
         return None
-    found: object = current()
-    return cast("Context", found) if isinstance(found, Context | BlockingContext) else None
+    context: object = current()
+    return cast("Context", context) if isinstance(context, Context | BlockingContext) else None
 
 
 async def awaited(method: Callable[..., Any], /, *arguments: Any, **settings: Any) -> Any:
@@ -42,21 +42,21 @@ def setting(variable: ContextVar[T], to: T) -> Iterator[None]:
     try:
         yield
     finally:
-        with suppress(ValueError):  # the collector ends an abandoned turn in another context
+        with suppress(ValueError):  # the garbage collector closes an abandoned turn in another context
             variable.reset(before)
 
 
 class Work:
-    """A step's function that is known by the step's arguments alone.
+    """Wraps a step's function so that only the step's arguments identify it.
 
-    Of a closure, all values would count. A framework's hold the whole conversation, and ids that differ in each run.
+    Normally a closure's values are compared as well. A framework's closures hold the whole conversation and random ids.
 
     Args:
         run: Does the work.
-        objects: What tells it from another turn's step with the same arguments, such as the object of a method.
-        function: The program's own function behind it, whose module is part of the step's code version.
-        shown: What people see in place of the step's arguments, if those are only ids.
-        topic: Of a repeatable step that is known by its input (`cleancut.adapters.inputs`).
+        objects: Distinguish it from another turn's step with the same arguments, such as a method's instance.
+        function: The underlying user function, whose module is part of the step's code version.
+        shown: The text to display instead of the step's arguments, if those are only ids.
+        topic: The topic digest of a repeatable step that is matched by its input (`cleancut.adapters.inputs`).
         settings: The digest of such a step's settings.
     """
 
@@ -88,9 +88,9 @@ class Work:
         return self._function
 
     def blocking(self, *_: object) -> Any:
-        """For a plain function."""
+        """Call a synchronous `run`."""
         return self._run()
 
     async def awaiting(self, *_: object) -> Any:
-        """For one that returns an awaitable."""
+        """Call `run`, and await its result."""
         return await self._run()

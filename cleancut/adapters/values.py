@@ -1,4 +1,4 @@
-"""Saves what a framework hands over without a type: a tool's result, and what a tool has changed in its context."""
+"""Serializes untyped values from frameworks: a tool's result, and its changes to the run's context object."""
 
 # ruff: noqa: ANN401 - any result and any context
 
@@ -36,7 +36,7 @@ def stay_awake() -> None:
 
 
 def packed(value: object) -> bytes | None:
-    """A value with the names of its classes, as a step without an annotation records it. None: it cannot be saved."""
+    """Encode a value with its class names, like an unannotated step result. Returns None if it cannot be saved."""
     try:
         return encode_unannotated(value, "a tool", "value")
     except Unsavable:
@@ -54,12 +54,12 @@ def _parts(holder: Any) -> dict[Any, Any]:
     if isinstance(holder, Mapping):
         return dict(holder)
     slots = (name for cls in type(holder).__mro__ for name in vars(cls).get("__slots__", ()) if name[:2] != "__")
-    found = {name: getattr(holder, name) for name in slots if hasattr(holder, name)}
-    return found | getattr(holder, "__dict__", {})
+    slot_values = {name: getattr(holder, name) for name in slots if hasattr(holder, name)}
+    return slot_values | getattr(holder, "__dict__", {})
 
 
 def is_of_the_program(cls: object) -> bool:
-    """Whether a class, or an instance or a function, is no library's."""
+    """Whether a class, instance or function is defined by the user's program rather than a library."""
     file = getattr(sys.modules.get(cls.__module__), "__file__", None) or ""
     is_library = cls.__module__.partition(".")[0] in sys.stdlib_module_names or "-packages" in file
     return cls is SimpleNamespace or not is_library
@@ -82,8 +82,8 @@ class Changes:
     A replay cannot restore a part that cannot be saved. The log names such a part once, and the turn stays awake.
 
     Args:
-        watched: What a framework gives to each tool.
-        name: What the framework calls that.
+        watched: The object that the framework passes to each tool.
+        name: The framework's term for it, for log messages.
         shared: The object outlives the turn and is never restored, so its unsavable parts do not matter.
     """
 
@@ -115,19 +115,20 @@ class Changes:
             return
         stay_awake()
         warn_once(
-            f"Cannot save {what} ({type(self._watched).__name__}). Its turn stays in memory while it waits, and changes "
-            "to it are lost in a crash and before the next message. That is harmless for a client or a connection. "
+            f"Cannot save {what} ({type(self._watched).__name__}). Its turn stays in memory while it waits, and "
+            "changes to it are lost in a crash and before the next message. That is harmless for a client or a "
+            "connection. "
             "Keep state in attributes or string keys that hold plain data, dataclasses or pydantic models."
         )
 
     def found(self) -> dict[str, bytes]:
-        """What has changed since the watch began. A part that is gone has no bytes."""
+        """Return the changes since construction. A deleted part has an empty value."""
         now = dict.fromkeys(self._before, b"") | self._now()
         return {key: data for key, data in now.items() if data is not None and data != self._before.get(key)}
 
     @staticmethod
     def apply(changes: Mapping[str, bytes], to: Any) -> None:
-        """Make changes that were found in another object."""
+        """Apply changes that were captured from another object."""
         for name, data in changes.items():
             if not data:
                 with suppress(KeyError, AttributeError):
@@ -135,7 +136,7 @@ class Changes:
             elif isinstance(to, MutableMapping):
                 to[name] = unpacked(data)
             elif isinstance(to, msgspec.Struct):
-                with suppress(AttributeError):  # a deploy has taken the field away
+                with suppress(AttributeError):  # a deploy has removed the field
                     msgspec.structs.force_setattr(to, name, unpacked(data))
             elif hasattr(type(to), name) or hasattr(to, "__dict__"):
                 object.__setattr__(to, name, unpacked(data))  # a frozen class may hold a list that was changed

@@ -68,7 +68,7 @@ class Framework:
 
     def _incompatible(self, reason: str) -> ImportError:
         if self._installed is None:
-            return ImportError(f"this adapter needs {self.package}: pip install 'cleancut[{self.extra}]'")
+            return ImportError(f"this adapter needs {self.package}: pip install '{self.package}>={self.oldest}'")
         return ImportError(
             f"Cleancut's adapter does not work with {self.package} {self._installed}: {reason}. "
             f"Tested versions: {self.oldest} to {self.newest}. "
@@ -88,21 +88,21 @@ def _release(version: str) -> list[int]:
 
 @contextmanager
 def tried_with(package: str, version: str, *, extra: str) -> Iterator[None]:
-    """Put this around an adapter's imports, and around code that relies on the framework's classes but runs none of the user's.
+    """Wrap an adapter's imports, or code that depends on the framework's classes but runs no user code.
 
-    No version is refused as long as it works::
+    Any version is accepted as long as it works::
 
         with tried_with("pydantic-ai-slim", "2.82.0", extra="pydantic-ai"):
             from pydantic_ai import durable_exec
 
     Args:
         package: The name under which the framework is installed.
-        version: The one that the adapter was tried with.
+        version: The version with which the adapter was tested.
         extra: The extra of Cleancut that installs it.
 
     Raises:
-        ImportError: The block has raised an `ImportError`, `AttributeError` or `TypeError`, and the package is missing or
-            has another version. The text names both versions.
+        ImportError: The block raised an `ImportError`, `AttributeError` or `TypeError`, and the package is missing or
+            has another version. The message names both versions.
     """
     try:
         yield
@@ -110,7 +110,9 @@ def tried_with(package: str, version: str, *, extra: str) -> Iterator[None]:
         try:
             installed = metadata.version(package)
         except metadata.PackageNotFoundError:
-            raise ImportError(f"this adapter needs {package}: pip install 'cleancut[{extra}]'") from error
+            raise ImportError(
+                f"this adapter needs {package}: pip install '{package}', or install Cleancut with its {extra!r} extra"
+            ) from error
         if installed == version:
             raise
         raise ImportError(

@@ -1,4 +1,4 @@
-"""LangGraph: `kind` makes a compiled graph a kind of agents, and `Saver` is only a checkpointer."""
+"""The LangGraph adapter. `kind` turns a compiled graph into an agent class, and `Saver` is a plain checkpointer."""
 
 from cleancut.langgraph.framework import LANGGRAPH as _LANGGRAPH
 

@@ -1,4 +1,8 @@
-"""A compiled graph as an agent. Each superstep is a turn, whose commit saves the checkpoint."""
+"""Hosts a compiled LangGraph graph as an agent, with one agent per LangGraph thread.
+
+Each superstep is one turn, and its commit stores the checkpoint in the agent's state. Within a superstep, nodes, tools
+and model requests are recorded as steps (`cleancut.langgraph.steps`), so a crash repeats none that has finished.
+"""
 
 # ruff: noqa: ANN401, TC002 - the values of any graph, and names for help()
 
@@ -65,11 +69,18 @@ from participant.state.workspace import Folder, as_field
 
 log = logging.getLogger("cleancut.langgraph")
 _PRUNE_EVERY: Final = 64
-"""Supersteps. Older checkpoints are deleted then, and in a short conversation when a run begins. Epochs keep the past."""
+"""Old checkpoints are deleted after this many supersteps, and in a short conversation at the start of each run."""
 _SHORT: Final = reprlib.Repr()
 _SHORT.maxstring = _SHORT.maxother = 200
-_LASTING: Final = {"ModelCallLimitExceededError", "ToolCallLimitExceededError", "PIIDetectionError", "ModelRefusalError", "StructuredOutputError", "OutputParserException"}  # fmt: skip
-"""LangChain's errors that rest on recorded answers alone. They are known by name, since it need not be installed."""
+_LASTING: Final = {
+    "ModelCallLimitExceededError",
+    "ToolCallLimitExceededError",
+    "PIIDetectionError",
+    "ModelRefusalError",
+    "StructuredOutputError",
+    "OutputParserException",
+}
+"""LangChain errors that a replay would raise again. They are matched by name, since LangChain is optional."""
 
 
 @message("langgraph.run")
@@ -88,13 +99,13 @@ class GetState:
 
 
 class Begun(msgspec.Struct):
-    """A run that has not ended, and how things stood before it."""
+    """An unfinished run: its message id, and the commit count and checkpoints from before it started."""
 
     message: str
     committed: int
     checkpoint: list[Key]
     lines: int = 0
-    """This and the next two are only in stored runs, which had no `Conversation.unfinished`."""
+    """This field and the next two are set only by old releases, which had no `Conversation.unfinished`."""
     open_calls: dict[str, str] = {}
     rejected: str = ""
     stop: int = 0
@@ -102,22 +113,22 @@ class Begun(msgspec.Struct):
 
 
 def _without_random_ids(value: Any) -> Any:
-    """LangChain draws an id for each new message, so after a rollback the input would not be the same."""
+    """Remove the random ids that LangChain gives new messages, so that the input is the same after a rollback."""
     if isinstance(value, BaseMessage):
         return value.model_copy(update={"id": None}) if (value.id or "").startswith("lc_") else value
     if type(value) is dict:
-        return {key: _without_random_ids(each) for key, each in value.items()}
+        return {key: _without_random_ids(item) for key, item in value.items()}
     return [*map(_without_random_ids, value)] if type(value) is list else value
 
 
 @functools.lru_cache(64)
 def _warm(_participant: int, _kind: object, _agent: str) -> tuple[dict[bytes, bytes], Recent]:
-    """What an agent's next run need not read again, also after its sleep. Both go by content, so no rollback makes them wrong."""
+    """Return an agent's blob and message caches. They are content-addressed, so they survive sleep and rollbacks."""
     return {}, Recent()
 
 
 class _Commits(Local):
-    """The checkpointer of a run. Each checkpoint has the whole state, and nodes are steps, so no writes are kept."""
+    """A checkpointer that commits the turn at each checkpoint. Pending writes are in the nodes' step records."""
 
     saves_tuples = True
 
@@ -125,50 +136,57 @@ class _Commits(Local):
         serde = getattr(agent.graph.checkpointer, "serde", None)
         super().__init__(serde, Thread(agent.checkpoints, agent.writes, agent.blobs))
         self.serde = pinned.allowed_serializer(agent.graph, self)
-        self.agent, self.ctx, self.written = agent, ctx, Transcript()
+        self.agent = agent
+        self.ctx = ctx
+        self.written = Transcript()
         kind: object = type(agent)
         blobs, self.recent = _warm(id(ctx.host.caller), kind, agent.id) if in_turn() else ({}, Recent())
         self.run = Running(agent.graph, self.serde, ToolRules(agent.cut_off), blobs=blobs, recent=self.recent)
         self.known = lambda _: blobs
         self._input: tuple[RunnableConfig, Any] | None = None
         self._sizes: dict[str, int] = {}
-        self.untracked = [name for name, each in agent.graph.channels.items() if isinstance(each, UntrackedValue)]
+        self.untracked = [name for name, channel in agent.graph.channels.items() if isinstance(channel, UntrackedValue)]
 
     async def _find(self, thread: str, find: Find) -> Rows:
-        rows, blobs = self.thread.find(find), self.run.blobs
-        whole = all(ref[:1] != b"#" or ref in blobs for ref in rows.refs())  # a blob is there only with its children
-        return Rows(rows.checkpoints, rows.writes, blobs) if whole else await super()._find(thread, find)
+        rows = self.thread.find(find)
+        blobs = self.run.blobs
+        all_cached = all(ref[:1] != b"#" or ref in blobs for ref in rows.refs())  # a cached blob implies its children
+        return Rows(rows.checkpoints, rows.writes, blobs) if all_cached else await super()._find(thread, find)
 
     def meet(self, loop: Any) -> None:
         """Called before LangGraph reads the input."""
         self.loop: Any = weakref.proxy(loop)  # a cycle would keep its lists of all messages until a collection
-        self.run.channels, run_id = loop.channels, loop.config[keys.CONF].get("run_id")
+        self.run.channels = loop.channels
+        run_id = loop.config[keys.CONF].get("run_id")
         loop.checkpointer_put_writes = None  # the step of each node has its writes
         self.run.recent.share_index(loop.channels.get("messages"))
-        if begun := self.agent.begun:  # LangGraph would count the supersteps anew after a crash
+        if begun := self.agent.begun:  # LangGraph would restart its recursion count after a crash
             begun.stop = loop.stop = begun.stop or loop.stop
-        # LangGraph would give a new message the same id, but only after a look at each old one.
-        said = loop.input.get("messages") if isinstance(loop.input, dict) else None
-        if pinned.ensure_message_ids and isinstance(said, list) and len(said) == 1:
+        # LangGraph would assign the same id to the new message, but only after scanning all old ones.
+        new_messages = loop.input.get("messages") if isinstance(loop.input, dict) else None
+        if pinned.ensure_message_ids and isinstance(new_messages, list) and len(new_messages) == 1:
             taken = self.run.recent.by_id(list_in(loop.channels, "messages"))
             if pinned.input_message_id(run_id, "messages", 0) not in taken:
-                pinned.ensure_message_ids(loop.specs, [("messages", said)], input_run_id=run_id)
+                pinned.ensure_message_ids(loop.specs, [("messages", new_messages)], input_run_id=run_id)
 
     def tidy(self, *also: Key) -> None:
-        """Delete all checkpoints but the newest and these."""
+        """Delete all checkpoints except the newest and those in `also`."""
         self.run.blobs.clear()
         self.run.blobs.update(self.thread.keep_only({*self.thread.newest(), *(self.thread.checkpoints.keys() & also)}))
 
     def begin_superstep(self) -> None:
         newest = (self.thread.checkpoints[key] for key in self.thread.newest())
-        self.run.refs, self.run.part = {name: ref for each in newest for name, ref in each.values.items()}, Part()
-        tracked = sorted(each for each in self.run.refs.items() if each[0] not in self.untracked)
+        self.run.refs = {name: ref for checkpoint in newest for name, ref in checkpoint.values.items()}
+        self.run.part = Part()
+        tracked = sorted(entry for entry in self.run.refs.items() if entry[0] not in self.untracked)
         self.run.state = ref_of(msgspec.msgpack.encode([self.agent.runs_digest, tracked])).hex()
 
     def resumption(self) -> Command[Any] | None:
-        """The input with which a run goes on after a crash. LangGraph reads no untracked value from a checkpoint."""
+        """Return the input that resumes a run. It restores untracked values, which LangGraph does not load itself."""
         load = Values(self.serde, self.thread.blobs).load
-        check_targets([(name, name == keys.TASKS and load(ref)) for name, ref in self.run.refs.items()], self.agent.graph.channels)  # fmt: skip
+        check_targets(
+            [(name, name == keys.TASKS and load(ref)) for name, ref in self.run.refs.items()], self.agent.graph.channels
+        )
         update = {name: load(ref) for name, ref in self.run.refs.items() if name in self.untracked}
         return Command(update=update) if update else None
 
@@ -176,31 +194,36 @@ class _Commits(Local):
         if metadata["source"] == "input":  # no commit follows it, so nobody would read it
             self._input = config, new_versions
             return config
-        graph, channels, values = self.agent.graph, self.run.channels, Values(self.serde, {})
-        state = {name: each.get() for name, each in channels.items() if each.is_available()}
-        for name, each in state.items():
-            # A value is saved by what is new in it. So a `DeltaChannel` needs no chain of checkpoints, which each run would read.
+        graph = self.agent.graph
+        channels = self.run.channels
+        values = Values(self.serde, {})
+        state = {name: channel.get() for name, channel in channels.items() if channel.is_available()}
+        for name, content in state.items():
+            # Values are stored incrementally anyway, so a full `DeltaChannel` value avoids reading a checkpoint chain.
             if isinstance(channels[name], DeltaChannel) or (
                 name in self.untracked
-                and (can_keep(values, name, each, channels) if name in new_versions else name in self.run.refs)
+                and (can_keep(values, name, content, channels) if name in new_versions else name in self.run.refs)
             ):
-                checkpoint["channel_values"][name] = each
+                checkpoint["channel_values"][name] = content
         if self._input is not None:
             lists = (channels[name] for name in new_versions if isinstance(state.get(name), list))
             own_reducers = all(map(pinned.has_indexed_reducer, lists))
             self.run.recent.untouched = own_reducers and START in graph.nodes and only_writes(graph.nodes[START])
-            config, new_versions, self._input = self._input[0], self._input[1] | new_versions, None
+            config, input_versions = self._input
+            new_versions = input_versions | new_versions
+            self._input = None
         try:
             saved = await super().aput(config, checkpoint, metadata, new_versions)
         finally:
             self.run.recent.untouched = False
-        if ANSWERED in self.run.part.notes and self.agent.begun:  # alone, the answer begins another invocation
+        # In plain LangGraph an answer starts a new invocation, which resets the recursion limit.
+        if ANSWERED in self.run.part.notes and self.agent.begun:
             self.agent.begun.stop = self.loop.stop = metadata["step"] + self.loop.config["recursion_limit"] + 1
         self.run.stored = False
         self.begin_superstep()
         names = {*graph.stream_channels_list} - {"messages", *self.untracked}
-        self.agent.shown = {name: _SHORT.repr(each) for name, each in state.items() if name in names}
-        sizes = {name: len(each) for name, each in state.items() if isinstance(each, list | dict | set)}
+        self.agent.shown = {name: _SHORT.repr(content) for name, content in state.items() if name in names}
+        sizes = {name: len(content) for name, content in state.items() if isinstance(content, list | dict | set)}
         for name in sizes.keys() - new_versions.keys():
             if sizes[name] != self._sizes.get(name, sizes[name]):
                 warn_once(f"a node has changed {name} in its graph's state in place. A crash loses that, so return it")
@@ -212,32 +235,38 @@ class _Commits(Local):
         return saved
 
     async def close(self, config: RunnableConfig, answers: list[Answer], writes: Writes) -> None:
-        """Put into the newest checkpoint what a superstep that did not end has done, and close its messages."""
-        graph, empty = self.agent.graph, CheckpointTuple(config, empty_checkpoint(), {"source": "update", "step": -1})
-        found = await self.aget_tuple(config) or empty
-        channels, _ = await achannels_from_checkpoint(graph.channels, found.checkpoint, saver=self, config=found.config)
-        changed, stored = {}, found.checkpoint["channel_values"]
-        for name, each in writes:
+        """Apply an unfinished superstep's writes to the newest checkpoint, and give its open tool calls results."""
+        graph = self.agent.graph
+        empty = CheckpointTuple(config, empty_checkpoint(), {"source": "update", "step": -1})
+        newest = await self.aget_tuple(config) or empty
+        channels, _ = await achannels_from_checkpoint(
+            graph.channels, newest.checkpoint, saver=self, config=newest.config
+        )
+        changed = {}
+        stored = newest.checkpoint["channel_values"]
+        for name, update in writes:
             if name in graph.stream_channels_list and name not in self.untracked:
-                with contextlib.suppress(Exception):  # this write may be what the run has failed of
-                    channels[name].update([each])
+                with contextlib.suppress(Exception):  # this write may be what caused the failure
+                    channels[name].update([update])
                     changed[name] = channels[name].get()
         for name in channels.keys() & MESSAGES:
             if channels[name].is_available() and isinstance(before := channels[name].get(), list):
                 changed[name] = after = closed(before, answers)
-                for each in after[len(before) :]:
-                    each.id = str(self.ctx.uuid())
-                if len(after) > len(before):  # the calls that the next nodes would make have their results now
-                    stored = {key: each for key, each in stored.items() if key != keys.TASKS and key[:7] != "branch:"}
-        for name, each in changed.items():
-            found.checkpoint["channel_versions"].setdefault(name, 1)
-            stored[name] = each
+                for added in after[len(before) :]:
+                    added.id = str(self.ctx.uuid())
+                if len(after) > len(before):  # the pending tool calls have results now, so unschedule their nodes
+                    stored = {key: item for key, item in stored.items() if key != keys.TASKS and key[:7] != "branch:"}
+        for name, update in changed.items():
+            newest.checkpoint["channel_versions"].setdefault(name, 1)
+            stored[name] = update
         if changed:
-            await super().aput(found.parent_config or config, {**found.checkpoint, "channel_values": stored}, found.metadata, stored)  # fmt: skip
+            await super().aput(
+                newest.parent_config or config, {**newest.checkpoint, "channel_values": stored}, newest.metadata, stored
+            )
 
 
 class GraphAgent(Conversation):
-    """The base of what `kind` returns. Derive from it to run a graph in handlers of your own, with `run`."""
+    """The base of the classes that `kind` returns. Subclass it to call `run` from your own handlers."""
 
     graph: ClassVar[Pregel[Any, Any, Any, Any]]
     cut_off: ClassVar[CutOff | Mapping[str, CutOff] | None] = None
@@ -248,14 +277,14 @@ class GraphAgent(Conversation):
     __cleancut_not_previewed__ = ("begun", "runs_digest", "checkpoints", "writes", "blobs")
 
     open_calls = value(dict[str, str], default={})
-    """Tool calls without a result at the conversation's end: id and name."""
+    """The tool calls without a result at the end of the conversation, as tool names by call id."""
     begun = value(Begun | None, default=None)
     runs_digest = value(bytes, default=b"")
     checkpoints = keyed(tuple[str, str], Saved)
     writes = keyed(tuple[str, str, str, int], Write)
     blobs = keyed(bytes, bytes)
     shown = value(dict[str, str], default={})
-    """For people: the graph's values in short, and next the transcript. They come last, where a listing ends."""
+    """Abbreviated graph values for operators. This and the transcript are declared last, to end a state listing."""
     lines = keyed(int, Line)  # type: ignore[assignment]
 
     def __init_subclass__(cls, **settings: Any) -> None:
@@ -274,36 +303,48 @@ class GraphAgent(Conversation):
         warn_of_rules_for_nodes(given, ToolRules(cls.cut_off))
         cls._app = given.copy({"checkpointer": None, "interrupt_before_nodes": (), "interrupt_after_nodes": ()})
         for name, graph in (("", given), *given.get_subgraphs(recurse=True)):
-            if any(type(each).__name__ == "TranscriptChannel" for each in getattr(graph, "channels", {}).values()):
-                raise ValueError(f"graph {name or given.name} has a TranscriptChannel, which is not supported; use add_messages")  # fmt: skip
+            if any(
+                type(channel).__name__ == "TranscriptChannel" for channel in getattr(graph, "channels", {}).values()
+            ):
+                raise ValueError(
+                    f"graph {name or given.name} has a TranscriptChannel, which is not supported; use add_messages"
+                )
             if name and getattr(graph, "checkpointer", None) is True:
-                raise ValueError(f"subgraph {name} has checkpointer=True, which is not supported; keep its state in the parent's")  # fmt: skip
+                raise ValueError(
+                    f"subgraph {name} has checkpointer=True, which is not supported; keep its state in the parent's"
+                )
         if isinstance(given.store, InMemoryStore):
-            log.warning(
-                "graph %s has an InMemoryStore. No epoch holds that, so it is lost with its process", given.name
-            )
+            log.warning("graph %s has an InMemoryStore, which is not part of snapshots and is lost at exit", given.name)
 
     def _config(self, saver: Local, **more: Any) -> RunnableConfig:
         return {"configurable": {"thread_id": self.id.partition("/")[2], keys.CONFIG_KEY_CHECKPOINTER: saver, **more}}
 
     async def run(
-        self, ctx: Context, input: Any, *, context: Any = None, config: RunnableConfig | None = None, said: Say | None = None  # noqa: A002 - LangGraph's name
-    ) -> Any:  # fmt: skip
-        """Run the graph to its end, and return its output. It commits, so a handler that starts again goes on here.
+        self,
+        ctx: Context,
+        input: Any,  # noqa: A002 - LangGraph's name
+        *,
+        context: Any = None,
+        config: RunnableConfig | None = None,
+        said: Say | None = None,
+    ) -> Any:
+        """Run the graph and return its output. Each superstep commits, so a restarted handler resumes here.
 
         Args:
-            ctx: Of the handler.
-            input: As for ``graph.invoke``, and so are `context` and `config`.
-            context: The runtime context.
-            config: Its ``thread_id`` is the agent's name.
+            ctx: The handler's context.
+            input: The graph's input, as for ``graph.invoke``.
+            context: The graph's runtime context.
+            config: The run's config. Its ``thread_id`` is set to the agent's name.
             said: The user's message, for the transcript. Default: the messages in the input.
 
         Raises:
-            Rejected: A model has refused a request, a tool has failed, or the error would come again.
+            Rejected: A model refused a request, a tool failed, or the error is permanent.
         """
-        saver, before = _Commits(self, ctx), self.begun
+        saver = _Commits(self, ctx)
+        before = self.begun
         begun = before if before and before.message == ctx.message_id.hex() else None
-        goes_on, saver.run.input_is_noted = begun is not None, said is not None
+        resuming = begun is not None
+        saver.run.input_is_noted = said is not None
         if begun and begun.rejected:
             raise Rejected(begun.rejected)
 
@@ -318,38 +359,43 @@ class GraphAgent(Conversation):
             await saver.close(self._config(saver), answers or [], writes)
             self.open_calls = {}
 
-        if self.open_calls and said and not goes_on:
-            self.lines.update(dict(enumerate((Line("result", UNKNOWN, each) for each in self.open_calls.values()), len(self.lines))))  # fmt: skip
+        if self.open_calls and said and not resuming:
+            unknown = (Line("result", UNKNOWN, tool) for tool in self.open_calls.values())
+            self.lines.update(dict(enumerate(unknown, len(self.lines))))
             await saver.close(self._config(saver), [], [])
-        saver.run.stored = self.unfinished is None if goes_on else None
-        saver.loads_tuples = goes_on
-        async with self.exchange(ctx, None if goes_on else said, remember) as saver.written:
+        saver.run.stored = self.unfinished is None if resuming else None
+        saver.loads_tuples = resuming
+        async with self.exchange(ctx, None if resuming else said, remember) as saver.written:
             if saver.run.stored:
                 self._take_over(saver.written)
-            more: dict[str, Any] = {keys.CONFIG_KEY_STREAM: StreamProtocol(id, set())}  # type: ignore[arg-type]
-            more[keys.CONFIG_KEY_RUNTIME] = Runtime(
+            configurable: dict[str, Any] = {keys.CONFIG_KEY_STREAM: StreamProtocol(id, set())}  # type: ignore[arg-type]
+            configurable[keys.CONFIG_KEY_RUNTIME] = Runtime(
                 store=self.graph.store, stream_writer=lambda item: ctx.stream(plain(item))
             )
             if begun is None:
-                more["run_id"] = str(ctx.uuid())  # LangGraph makes the ids of the input's messages of it
-                self.runs_digest = ref_of(self.runs_digest + more["run_id"].encode())
+                configurable["run_id"] = str(ctx.uuid())  # LangGraph derives the ids of the input messages from it
+                self.runs_digest = ref_of(self.runs_digest + configurable["run_id"].encode())
                 self.begun = begun = Begun(ctx.message_id.hex(), ctx.committed, saver.thread.newest())
             self.open_calls = {}
             if len(self.checkpoints) > min(_PRUNE_EVERY, len(self.blobs) // _PRUNE_EVERY):  # it walks all blobs
                 saver.tidy(*begun.checkpoint)
             saver.begin_superstep()
-            given = saver.resumption() if goes_on else _without_random_ids(input)
-            output = await self._invoke(saver.run, given, merge_configs(config, self._config(saver, **more)), context)
-            last = [each for each in saver.written.entries if isinstance(each, Answer)][-1:]
-            self.open_calls = {call.id: call.tool for each in last for call in each.calls if call.result is None}
+            given = saver.resumption() if resuming else _without_random_ids(input)
+            output = await self._invoke(
+                saver.run, given, merge_configs(config, self._config(saver, **configurable)), context
+            )
+            last = [entry for entry in saver.written.entries if isinstance(entry, Answer)][-1:]
+            self.open_calls = {call.id: call.tool for answer in last for call in answer.calls if call.result is None}
         self.begun = None
         return output
 
     def _take_over(self, written: Transcript) -> None:
-        """A stored run may have written its open calls into `lines`, where they cannot get their results."""
-        written.earlier, places = True, range(len(self.lines))[len(self.lines) - len(self.open_calls) :]
-        if places and all(self.lines[at].role == "call" for at in places):
-            written.answered("", [(*call, self.lines.pop(at).text) for call, at in zip(self.open_calls.items(), places, strict=True)])  # fmt: skip
+        """Move open calls that an old release wrote to `lines` into the transcript, where they can get results."""
+        written.earlier = True
+        indexes = range(len(self.lines))[len(self.lines) - len(self.open_calls) :]
+        if indexes and all(self.lines[index].role == "call" for index in indexes):
+            calls = zip(self.open_calls.items(), indexes, strict=True)
+            written.answered("", [(*call, self.lines.pop(index).text) for call, index in calls])
 
     async def _invoke(self, run: Running, given: Any, config: RunnableConfig, context: Any) -> Any:
         run.streams = self._streams
@@ -365,13 +411,15 @@ class GraphAgent(Conversation):
             with setting(RUNNING, run):
                 output = await self._app.ainvoke(given, config, context=context, durability="sync")
         except Exception as error:
-            # LangGraph notes that on an error of the state's schema.
-            unfit = any(note.startswith("Before task") for note in getattr(error, "__notes__", ()))
-            own = (type(error),) if unfit or _LASTING & {cls.__name__ for cls in type(error).__mro__} else ()
-            told = verdict(error, lasting=(GraphRecursionError, InvalidUpdateError, EmptyInputError, *own))
-            if told is None or told is error:
+            # LangGraph adds this note when the state fails schema validation.
+            invalid_state = any(note.startswith("Before task") for note in getattr(error, "__notes__", ()))
+            permanent = (
+                (type(error),) if invalid_state or _LASTING & {cls.__name__ for cls in type(error).__mro__} else ()
+            )
+            rejection = verdict(error, lasting=(GraphRecursionError, InvalidUpdateError, EmptyInputError, *permanent))
+            if rejection is None or rejection is error:
                 raise
-            raise told from error
+            raise rejection from error
         for name in watch.found():
             warn_once(f"a run has changed {name} in its graph's context. A crash loses that, so keep it in the state")
         return output
@@ -393,14 +441,14 @@ class GraphAgent(Conversation):
 
 def _node_functions(graph: Any) -> list[object]:
     """The functions behind the nodes of a graph and of its subgraphs."""
-    found: list[object] = []
+    functions: list[object] = []
     for node in getattr(graph, "nodes", {}).values():
         function = node_function(node)
         owner = getattr(function, "__self__", function)
-        found.append(owner if inspect.isfunction(owner) else type(owner))
+        functions.append(owner if inspect.isfunction(owner) else type(owner))
         for subgraph in node.subgraphs:
-            found += _node_functions(subgraph)
-    return found
+            functions += _node_functions(subgraph)
+    return functions
 
 
 def _last_words(output: Any) -> Any:
@@ -426,33 +474,34 @@ def kind(
     stream: bool = True,
     question: Callable[[Interrupt], Any] | None = None,
 ) -> type[GraphAgent]:
-    """Make a compiled graph a kind of agents, one for each thread, for ``Participant(hosts=[...])``.
+    """Turn a compiled graph into an agent class for ``Participant(hosts=[...])``, with one agent per thread.
 
-    They take `Say`, `Run`, `History` and `GetState`.
+    The agents handle `Say`, `Run`, `History` and `GetState`.
 
     Args:
-        name: Of the kind. An agent's name is its ``thread_id``.
-        graph: It is not changed. Of its checkpointer, only the serializer is used.
-        cut_off: What happens to a tool call that was cut off; see `cleancut.adapters.CutOff`.
-        input: Makes the graph's input of the text of a `Say`. Default: a user's message in ``messages``.
-        reply: Makes the reply to a `Say` from the graph's output, in which it can also look up any other key of the
+        name: The kind's name. An agent's name is its ``thread_id``.
+        graph: The graph, which is not modified. Only the serializer of its checkpointer is used.
+        cut_off: What happens to an interrupted tool call; see `cleancut.adapters.CutOff`.
+        input: Builds the graph's input from the text of a `Say`. Default: a user message in ``messages``.
+        reply: Builds the reply to a `Say` from the graph's output, in which it can also look up any other key of the
             state. Default: ``structured_response``, or the last text.
-        context: The graph's runtime context, or a function that makes it of the turn's ``ctx``.
-        config: For each run, as with ``{"recursion_limit": 100}``.
-        history: As for `Agent`: False, or a function that takes the secrets out of a text.
-        workspace: A folder for each conversation, such as ``"./projects/{name}"``, whose content is its state. Tools
+        context: The graph's runtime context, or a function that builds it from the turn's ``ctx``.
+        config: The config of each run, such as ``{"recursion_limit": 100}``.
+        history: As for `Agent`: False, or a function that redacts secrets from a text.
+        workspace: A folder per conversation, such as ``"./projects/{name}"``, whose content is saved as state. Tools
             find it with `cleancut.current_workspace`. It may also be a `cleancut.workspace`.
-        undo: Each conversation can go back behind so many of its last messages, to edit one or to answer it again.
+        undo: How many of its latest messages a conversation can undo, to edit one or to regenerate its reply.
         configure: Takes the turn's ``ctx`` and the settings of a `SayWith`, and returns options for that message:
             ``context`` replaces the kind's, and ``config`` is merged into the kind's.
-        stream: Whether models are asked for streams, and listeners get their words and the tool calls.
+        stream: Whether to request streams from models, and send their text and tool calls to listeners.
         question: Makes the question from an ``Interrupt``, for example to include its ``response_schema``.
             Default: its ``value``.
 
     Raises:
-        ValueError: The graph has something that is not supported. The text names it.
+        ValueError: The graph uses an unsupported feature, which the message names.
     """
-    given, rules = graph, cut_off
+    given = graph
+    rules = cut_off
 
     async def run_options(ctx: Context, say: Say | None, own_context: Any = None) -> dict[str, Any]:
         options = await options_for(ctx, say, configure, ("config", "context"))
@@ -466,7 +515,8 @@ def kind(
     class Graph(GraphAgent, kind=name, history=history, undo=undo):
         if workspace is not None:
             files = as_field(workspace)
-        graph, cut_off = given, rules
+        graph = given
+        cut_off = rules
         _streams = stream
         _shared_context = context
         _make_question = staticmethod(question) if question else None
@@ -477,8 +527,8 @@ def kind(
                 raise Rejected(f"the graph of {name} has no messages: send it Run(input), or give kind() an input=")
             if input is not None and say.parts:
                 raise Rejected(f"the input= of {name} takes only a text: send files with Run(input)")
-            made = {"messages": [message_of(say)]} if input is None else input(say.text)
-            output = await self.run(ctx, made, said=say, **await run_options(ctx, say))
+            graph_input = {"messages": [message_of(say)]} if input is None else input(say.text)
+            output = await self.run(ctx, graph_input, said=say, **await run_options(ctx, say))
             hides_state = isinstance(given.output_channels, list) and given.output_channels != given.stream_channels
             if reply is not _last_words and hides_state:
                 output = Output(output or {}, await self._graph_state(ctx))

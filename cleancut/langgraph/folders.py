@@ -1,7 +1,8 @@
-"""Leads the back ends of deepagents to the workspace of the conversation whose turn calls them.
+"""Redirects the file backends of deepagents to the workspace of the current conversation.
 
-One graph serves all conversations, and its back end has one root. If that root is the workspace's pattern, or the folder that the
-pattern gives, it stands for the agent's folder here. So a fork never writes to the original's.
+One graph serves all conversations, and its backend has a single root. If that root is the workspace's pattern, or the
+folder that the pattern expands to, it is replaced by the current agent's folder. So a fork never writes to the
+original's files.
 """
 
 # ruff: noqa: ANN401 - deepagents need not be installed
@@ -22,23 +23,24 @@ if TYPE_CHECKING:
 
 
 def _in_workspace(backend: Any) -> Path | None:
-    host, root = getattr(TURN_CONTEXT.get(), "host", None), vars(backend).get("cwd")
+    host = getattr(TURN_CONTEXT.get(), "host", None)
+    root = vars(backend).get("cwd")
     if host is None or host.files is None:
         return None
-    found: Path | None = root and host.files.manager.stands_for(root)
-    if found is None:
+    folder: Path | None = root and host.files.manager.stands_for(root)
+    if folder is None:
         warn_once(
-            f"the files of the {type(backend).__name__} of an agent {host.id.partition('/')[0]} are not in its workspace. "
-            "Give deepagents a FilesystemBackend or a LocalShellBackend whose root_dir= is the same text as workspace="
+            f"the files of the {type(backend).__name__} of an agent {host.id.partition('/')[0]} are not in its "
+            "workspace. Give deepagents a FilesystemBackend or a LocalShellBackend whose root_dir= equals workspace="
         )
-    return found
+    return folder
 
 
 def is_saved(backend: Any) -> bool:
-    """Whether all that the file tools write through this back end is state of the running turn's agent."""
+    """Whether everything that file tools write through this backend is saved as the current agent's state."""
     if type(backend).__name__ == "CompositeBackend":
         parts = backend.default, *backend.routes.values()
-        return all(type(each).__name__ == "StateBackend" or is_saved(each) for each in parts)
+        return all(type(part).__name__ == "StateBackend" or is_saved(part) for part in parts)
     folder = _in_workspace(backend) if hasattr(backend, "__dict__") else None
     host: Any = getattr(TURN_CONTEXT.get(), "host", None)
     # In a shared folder an interrupted edit is not reverted, so it must not be repeated.
@@ -47,7 +49,7 @@ def is_saved(backend: Any) -> bool:
 
 
 def _environment(backend: Any) -> dict[str, str] | None:
-    """A shell gets the mark by which it is found if it outlives this process."""
+    """Add the environment variable that identifies a shell if it outlives this process."""
     marked = STARTED_BY in os.environ and _in_workspace(backend) is not None
     return vars(backend)["_env"] | {STARTED_BY: os.environ[STARTED_BY]} if marked else None
 
@@ -59,7 +61,7 @@ def _attribute(name: str, in_turn: Callable[[Any], object]) -> property:
 
 
 def lead_back_ends() -> None:
-    """From now on, if the program uses deepagents. Outside of the turns of agents with workspaces, nothing changes."""
+    """Patch deepagents, if it is imported. This affects only the turns of agents that have a workspace."""
     if (backends := sys.modules.get("deepagents.backends")) is not None:
         backends.FilesystemBackend.cwd = _attribute("cwd", _in_workspace)
         backends.LocalShellBackend._env = _attribute("_env", _environment)  # noqa: SLF001 - nothing public sets it for one call

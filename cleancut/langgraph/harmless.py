@@ -1,4 +1,4 @@
-"""What is known of LangChain's tools without a word from the user: which are harmless, and which share their state."""
+"""Built-in knowledge about LangChain tools: which are safe to repeat, and which copy a sub-agent's state."""
 
 # ruff: noqa: ANN401 - any tool
 
@@ -19,7 +19,7 @@ _KNOWN: Final = {
     "deepagents.middleware": {"task", "ls", "read_file", "glob", "grep", "compact_conversation"},
     "langgraph_supervisor": {"forward_message"},
 }
-"""By the package of their functions. They only read, change the graph's state, or run an agent."""
+"""Tools that only read, change the graph's state, or run an agent, by the package that defines them."""
 
 
 def _is_harmless(name: str, function: FunctionType) -> bool:
@@ -32,7 +32,7 @@ def _is_harmless(name: str, function: FunctionType) -> bool:
 
 
 def shared_by(tool: Any, channels: Iterable[str]) -> set[str]:
-    """The values that a tool takes over from its sub-agent's state. That is known only of ``task`` in deepagents."""
+    """Return the state keys that a tool copies from its sub-agent. This is known only for deepagents' ``task``."""
     if getattr(getattr(tool, "func", None), "__module__", "") == "deepagents.middleware.subagents":
         with suppress(KeyError):  # another version
             merge = inspect.getclosurevars(tool.func).nonlocals["_return_command_with_state_update"]
@@ -52,10 +52,14 @@ def function_of(tool: Any, *, blocks: bool = False) -> object:
 def rule_of(tool: Any, rules: ToolRules, *, blocks: bool = False) -> CutOff:
     """What happens to a call of this tool that is interrupted. `blocks` is as for `function_of`."""
     function = function_of(tool, blocks=blocks)
-    marks = tool.metadata or {}
+    metadata = tool.metadata or {}
     # langchain.mcp nests the server's annotations, and langchain-mcp-adapters does not.
-    hints = marks.get("mcp", {}).get("tool", {}).get("annotations") if isinstance(marks.get("mcp"), dict) else marks
-    harmless = "__handoff_destination" in marks or (
+    hints = (
+        metadata.get("mcp", {}).get("tool", {}).get("annotations")
+        if isinstance(metadata.get("mcp"), dict)
+        else metadata
+    )
+    harmless = "__handoff_destination" in metadata or (
         isinstance(function, FunctionType) and _is_harmless(tool.name, function)
     )
     return rules.of(tool.name, function, harmless=harmless, hints=hints)

@@ -1,7 +1,8 @@
-"""Between a graph's messages, which are the model's memory, and the transcript.
+"""Converts between a graph's messages (the model's memory) and the conversation's transcript.
 
-The transcript is fed with *notes* on what nodes write, so it has no summary and no removal. A note is plain data, because a
-node records those of its subgraphs: they do not run again with it.
+The transcript is built from *notes* about what nodes write, so summaries and removals do not affect it. A note is a
+list: ``[type, id, text, ...]``. It is plain data because a node records the notes of its subgraphs, which are not
+executed when the node is replayed.
 """
 
 # ruff: noqa: ANN401 - the values of any graph
@@ -29,29 +30,29 @@ MESSAGES: Final = ("messages", "__root__")
 ANSWERED: Final = ["answered", "", ""]
 """A note that is not for the transcript: a person has answered an ``interrupt()``."""
 _RESULT_CHARS_MAX: Final = 10_000
-"""Of a call that is recorded with an error."""
+"""The longest tool result that is recorded together with a node's error."""
 
 
 def _plainer(value: Any) -> Any:
     if hasattr(value, "model_dump"):
         return value.model_dump()
-    # What `StrOutputParser` gives is of a subclass of `str`.
+    # Subclasses occur in practice: `StrOutputParser` returns a subclass of `str`.
     bases = ((str, str.__str__), (int, int), (float, float), (Mapping, dict), (deque, list))
     return next((make for cls, make in bases if isinstance(value, cls)), repr)(value)
 
 
 def plain(value: Any) -> Any:
-    """A value as plain data. What has no such form is shown as text."""
+    """Convert a value to plain data, falling back to its ``repr``."""
     return with_lists(msgspec.to_builtins(value, enc_hook=_plainer, builtin_types=(bytes,)))
 
 
 def as_json(arguments: Any) -> str:
-    """A tool's arguments, for people."""
+    """Format a tool's arguments for display."""
     return msgspec.json.encode(plain(arguments)).decode()
 
 
 def messages_in(items: Iterable[Any]) -> Iterator[BaseMessage]:
-    """Those that are messages, in any of LangChain's forms."""
+    """Yield the items that are messages in any of LangChain's formats."""
     for item in items:
         with contextlib.suppress(ValueError, NotImplementedError, KeyError):
             yield from convert_to_messages([item])
@@ -63,98 +64,103 @@ def message_of(say: Say) -> HumanMessage:
     def block(part: str | Attachment) -> dict[str, Any]:
         if isinstance(part, str):
             return {"type": "text", "text": part}
-        sort, (head, _, data) = part.media_type.partition("/")[0], part.url.partition(",")
-        if sort == "image" and part.url:
-            return {"type": "image_url", "image_url": {"url": part.url} | ({"detail": part.detail} if part.detail else {})}  # fmt: skip
-        found = {"file_id": part.file_id, "base64" if head[:5] == "data:" else "url": data if head[:5] == "data:" else part.url}  # fmt: skip
-        found |= {"mime_type": part.media_type, "filename": part.name}
-        return {"type": sort if sort in {"image", "audio", "video"} else "file"} | {k: v for k, v in found.items() if v}
+        media = part.media_type.partition("/")[0]
+        if media == "image" and part.url:
+            detail = {"detail": part.detail} if part.detail else {}
+            return {"type": "image_url", "image_url": {"url": part.url, **detail}}
+        source = {"base64": part.url.partition(",")[2]} if part.url.startswith("data:") else {"url": part.url}
+        fields = {"file_id": part.file_id, **source, "mime_type": part.media_type, "filename": part.name}
+        block_type = media if media in {"image", "audio", "video"} else "file"
+        return {"type": block_type} | {name: value for name, value in fields.items() if value}
 
     return HumanMessage([*map(block, say.content)] if say.parts else say.text)
 
 
 @dataclasses.dataclass(eq=False)
 class Part:
-    """A superstep, or a node, tool or request below it."""
+    """One element of a superstep's execution tree: the superstep itself, a node, a tool call or a model request."""
 
     path: str = ""
     outer: Part | None = None
     parts: list[Part] = dataclasses.field(default_factory=list)
-    """Until it has ended."""
+    """Its children, which are dropped when it finishes."""
     writes: Iterable[tuple[str, Any]] = ()
-    """Once it has ended."""
+    """Its state writes, which are set when it finishes."""
     sent: Writes | None = None
-    """Only of a tool: what it has written to the graph's state so far."""
+    """For a tool: its writes to the graph's state so far."""
     shares: Container[str] = ()
-    """Only of a tool: the values of the state that it is known to take over from a run inside it."""
+    """For a tool: the state keys that it is known to copy from a nested run."""
     notes: Notes = dataclasses.field(default_factory=list)
     held: list[Any] = dataclasses.field(default_factory=list)
-    """The messages, timers and outputs that it holds back."""
+    """The messages, timers and outputs that it has buffered."""
     settled: list[Any] = dataclasses.field(default_factory=list)
-    """Those of them that finished parts have sent."""
+    """The buffered items that came from finished children."""
     answers: int = 0
     """How often it has started again after an ``interrupt()``."""
     just_answered: bool = False
     """An ``interrupt()`` has returned, and no part has begun since."""
 
     def begin(self, name: str) -> Part:
-        """A new part of this one."""
+        """Add a child."""
         self.parts.append(part := Part(f"{self.path}/{name}".strip("/"), self))
         self.just_answered = False
         return part
 
     def end(self, writes: Iterable[tuple[str, Any]], notes: Notes) -> None:
-        """`notes` are for the record of the node around it."""
-        self.parts, self.writes = [], writes
+        """Mark this part as finished, and pass `notes` to its parent for recording."""
+        self.parts = []
+        self.writes = writes
         if self.outer is not None:
             self.outer.notes += notes
 
     def done(self) -> Iterator[tuple[str, Any]]:
-        """What finished parts have written."""
+        """Yield the writes of all finished descendants."""
         for part in self.parts:
-            # The messages of a subgraph may be its own, so they come from the transcript.
-            yield from (each for each in part.writes if self.outer is None or each[0] not in MESSAGES)
-            yield from (each for each in part.done() if part.sent is None or each[0] in part.shares)
+            # A subgraph's messages may be private to it, so messages are taken from the transcript instead.
+            yield from (write for write in part.writes if self.outer is None or write[0] not in MESSAGES)
+            yield from (write for write in part.done() if part.sent is None or write[0] in part.shares)
 
 
 def list_in(channels: Mapping[str, Any], name: str) -> list[Any]:
     """A channel's value if that is a list, or else an empty one."""
-    found = name in channels and channels[name].is_available() and channels[name].get()
-    return found if isinstance(found, list) else []
+    value = name in channels and channels[name].is_available() and channels[name].get()
+    return value if isinstance(value, list) else []
 
 
 def notes_of(writes: Writes, channels: Mapping[str, Any], state: str, recent: Recent, *, users: bool = False) -> Notes:
-    """What is new in these writes. `state` names the superstep, and `users` says that the user's words count, too."""
+    """Return notes for the new messages in `writes`. `state` identifies the superstep; `users` adds user messages."""
     notes: Notes = []
     for name, value in writes:
         if name not in MESSAGES or (name == "__root__" and not isinstance(value, list | BaseMessage)):
             continue
         new = value.value if isinstance(value, Overwrite) else value
-        old, new = list_in(channels, name), new if isinstance(new, list) else [new]
+        old = list_in(channels, name)
+        new = new if isinstance(new, list) else [new]
         new = [*messages_in(new[len(old) :] if new[: len(old)] == old else new)]
         known = recent.by_id(old)
-        # What takes the place of other messages is a summary, in whichever role.
-        adds = not isinstance(value, Overwrite) and all(each.type != "remove" for each in new)
-        for each in new:
-            if (before := known.get(each.id)) is not None:
-                notes += (
-                    [["edit", each.id, str(each.text)]] if each.type == "ai" and before.content != each.content else []
+        # A message that replaces others is a summary, whatever its role.
+        adds = not isinstance(value, Overwrite) and all(message.type != "remove" for message in new)
+        for message in new:
+            if (before := known.get(message.id)) is not None:
+                if message.type == "ai" and before.content != message.content:
+                    notes.append(["edit", message.id, str(message.text)])
+            elif isinstance(message, ToolMessage):
+                notes.append(["result", message.tool_call_id, str(message.text), message.name or ""])
+            elif isinstance(message, AIMessage):
+                calls = [[call["id"] or "", call["name"], as_json(call["args"])] for call in message.tool_calls]
+                notes.append(
+                    ["answer", message.id or f"{state} {message.text} {calls}"[:200], str(message.text), calls]
                 )
-            elif isinstance(each, ToolMessage):
-                notes.append(["result", each.tool_call_id, str(each.text), each.name or ""])
-            elif isinstance(each, AIMessage):
-                calls = [[call["id"] or "", call["name"], as_json(call["args"])] for call in each.tool_calls]
-                notes.append(["answer", each.id or f"{state} {each.text} {calls}"[:200], str(each.text), calls])
-            elif isinstance(each, HumanMessage) and users and adds and "lc_source" not in each.additional_kwargs:
-                notes.append(["user", "", str(each.text)])
+            elif isinstance(message, HumanMessage) and users and adds and "lc_source" not in message.additional_kwargs:
+                notes.append(["user", "", str(message.text)])
     return notes
 
 
 def calls_so_far() -> Notes:
-    """The calls of the open transcript that may have acted. Without its result, one counts as not known."""
+    """Return notes for the current transcript's calls that may have had an effect."""
     notes: Notes = []
-    written = current_transcript()
-    for call in (each for each in written.done() if written.find(each.id) is each):
+    transcript = current_transcript()
+    for call in (started for started in transcript.done() if transcript.find(started.id) is started):
         notes += [["call", call.id, call.arguments, call.tool], ["made", call.id, ""]]
         if call.result is not None and len(call.result) <= _RESULT_CHARS_MAX:
             notes.append(["result", call.id, call.result, call.tool])
@@ -174,55 +180,58 @@ def notes_of_nested_runs(transcripts: list[Transcript], prefix: str) -> Notes:
 
 
 def add_notes(notes: Notes) -> Notes:
-    """Write them into the transcript. What is there already is not added again."""
-    written = current_transcript()
-    answers = {each.id: each for each in written.entries if isinstance(each, Answer)}
+    """Apply notes to the current transcript, skipping duplicates, and return them."""
+    transcript = current_transcript()
+    answers = {entry.id: entry for entry in transcript.entries if isinstance(entry, Answer)}
 
     def answered(key: str, text: str, calls: list[Any]) -> None:
-        """As `Transcript.answered`, which would search all answers for each message of a long input."""
-        written.forget_whole_words()
+        """Like `Transcript.answered`, but without a linear search for each message of a long input."""
+        transcript.forget_whole_words()
         if key not in answers:
-            answers[key] = Answer(text, [Call(*each) for each in calls], key)
-            written.entries.append(answers[key])
+            answers[key] = Answer(text, [Call(*fields) for fields in calls], key)
+            transcript.entries.append(answers[key])
 
-    for what, key, text, *more in notes:
-        if what == "user":
-            written.said(text)
-        elif what == "result":
-            written.ended(key, text, *more)
-        elif what == "edit" and key in answers:  # a guardrail has taken something out
+    for note_type, key, text, *more in notes:
+        if note_type == "user":
+            transcript.said(text)
+        elif note_type == "result":
+            transcript.ended(key, text, *more)
+        elif note_type == "edit" and key in answers:  # for example, a guardrail redacted the text
             answers[key].text = text
-        elif what == "answer":  # a node that runs its model's calls by itself has noted them
-            answered(key, text, [each for each in more[0] if each[0] not in answers])
-        elif what == "made" and (call := written.find(key)) is not None:
+        elif note_type == "answer":  # skip calls that the node has already executed and noted itself
+            answered(key, text, [fields for fields in more[0] if fields[0] not in answers])
+        elif note_type == "made" and (call := transcript.find(key)) is not None:
             call.begun = True
-        elif what == "call" and (call := written.find(key)) is not None:  # a person has edited it
+        elif note_type == "call" and (call := transcript.find(key)) is not None:  # a person has edited it
             call.arguments = text
-        elif what == "call":
+        elif note_type == "call":
             answered(key, "", [(key, more[0], text)])
     return notes
 
 
 def closed(messages: list[Any], answers: list[Answer]) -> list[Any]:
-    """The model's memory with all that the closed transcript has. Models refuse one in which a call has no result."""
-    if messages and not isinstance(messages[-1], BaseMessage):  # the graph keeps them in a form of its own
+    """Merge a closed transcript into the messages. Models reject a history in which a tool call has no result."""
+    if messages and not isinstance(messages[-1], BaseMessage):  # the graph uses a custom message format
         return messages
-    calls, end = {call.id: call for each in answers for call in each.calls}, len(messages)
+    calls = {call.id: call for answer in answers for call in answer.calls}
+    end = len(messages)
     while end and isinstance(messages[end - 1], ToolMessage):
         end -= 1
-    results = {each.tool_call_id: each for each in messages[end:]}
+    results = {message.tool_call_id: message for message in messages[end:]}
     for asked in getattr(messages[end - 1], "tool_calls", ()) if end else ():
-        call, given = calls.get(key := asked["id"]), results.get(key)
+        call = calls.get(key := asked["id"])
+        given = results.get(key)
         if given is None:
-            results[key] = ToolMessage(call.outcome() if call else UNKNOWN, tool_call_id=key, name=asked["name"])  # fmt: skip
+            results[key] = ToolMessage(call.outcome() if call else UNKNOWN, tool_call_id=key, name=asked["name"])
         elif call and (call.reworded or not isinstance(given.content, str)):  # a picture may be too large, too
             results[key] = given.model_copy(update={"content": call.result or "(left out)"})
     memory = [*messages[:end], *results.values()]
-    start = next((at for at in reversed(range(end)) if isinstance(memory[at], HumanMessage)), 0)
-    had = [each for each in memory[start:] if isinstance(each, AIMessage)]
-    texts, ids = {each.text for each in had}, {call["id"] for each in had for call in each.tool_calls}
+    start = next((index for index in reversed(range(end)) if isinstance(memory[index], HumanMessage)), 0)
+    responses = [message for message in memory[start:] if isinstance(message, AIMessage)]
+    texts = {response.text for response in responses}
+    ids = {call["id"] for response in responses for call in response.tool_calls}
     for answer in answers:
-        # A call that the node's own code has made, and no model, has an id of Cleancut's.
+        # An id that starts with "~" marks a call made by the node's code, which the model never requested.
         new = [call for call in answer.calls if call.id not in ids and call.id[:1] != "~"]
         if new or (answer.text and answer.text not in texts):
             asked = [{"id": call.id, "name": call.tool, "args": msgspec.json.decode(call.arguments)} for call in new]

@@ -1,6 +1,7 @@
-"""Follows a node into the threads that it starts. A node is repeated after a crash, so a tool there must be a step, too.
+"""Propagates the turn into threads that a node starts. A crash reruns the node, so their tool calls must be steps.
 
-Only work that ends before its node can take steps. That holds for LangChain's pools, and for a pool in a ``with`` block.
+Only work that finishes before its node can run steps. That holds for LangChain's pools, and for a pool in a ``with``
+block. Each work item gets its own *lane*, which identifies it on replay regardless of thread scheduling.
 """
 
 # ruff: noqa: ANN401, SLF001 - the work of any pool, and the frame of whoever submits it
@@ -33,7 +34,7 @@ _GRAPHS: Final[list[None]] = []
 
 @contextmanager
 def watching_threads() -> Iterator[None]:
-    """Goes around the run of a graph."""
+    """Wrap a graph's run, to enable `warn_of_a_stray_thread`."""
     _GRAPHS.append(None)
     try:
         yield
@@ -42,45 +43,50 @@ def watching_threads() -> Iterator[None]:
 
 
 def warn_of_a_stray_thread() -> None:
-    """A model, a tool or a graph is called, and is no step. Nothing tells who has given this thread its work."""
+    """Warn of an unrecorded call in a thread while a graph runs. The thread may or may not belong to a node."""
     if _GRAPHS and TURN_CONTEXT.get() is None and threading.current_thread() is not threading.main_thread():
         warn_once(
-            "a thread calls a model or a tool of LangChain outside of a turn, so that is no step. If a node has started "
-            "this work, a crash in that node repeats the call. Use batch(), asyncio.to_thread, or `with "
+            "a thread calls a model or a tool of LangChain outside of a turn, so it is not recorded. If a node "
+            "started this work, a crash in that node repeats the call. Use batch(), asyncio.to_thread, or `with "
             "ThreadPoolExecutor()` in a node that is a plain function"
         )
 
 
 def _give_threads_lanes(pool: Any) -> None:
-    """The threads of ``batch()`` and of parallel runnables come to their steps in any order. They are numbered like tasks."""
-    submit, each = pool.submit, pool.map
+    """Assign lanes in submission order, since the threads of ``batch()`` and parallel runnables run in any order."""
+    submit = pool.submit
+    original_map = pool.map
 
     def in_lane(self: Any, function: Any, /, *arguments: Any, **keywords: Any) -> Any:
         # LangGraph's own work brings its context along, and its nodes name their lanes.
         if isinstance(getattr(function, "__self__", None), Context) or (run := running()) is None:
             return submit(self, function, *arguments, **keywords)
         waits = sys._getframe(1).f_globals.get("__name__", "").startswith(("langchain", "concurrent."))
-        there = dataclasses.replace(run, stalled=run.stalled or (waits and run.is_on_the_loop()))
-        with setting(RUNNING, there), nullcontext() if run.stored else setting(LANE, current().current_lane().task()):
+        thread_run = dataclasses.replace(run, stalled=run.stalled or (waits and run.is_on_the_loop()))
+        with (
+            setting(RUNNING, thread_run),
+            nullcontext() if run.stored else setting(LANE, current().current_lane().task()),
+        ):
             return submit(self, function, *arguments, **keywords)
 
     def each_in_lane(*arguments: Any, **keywords: Any) -> Any:
-        return (ThreadPoolExecutor.map if running() else each)(*arguments, **keywords)
+        return (ThreadPoolExecutor.map if running() else original_map)(*arguments, **keywords)
 
-    pool.submit, pool.map = in_lane, each_in_lane
+    pool.submit = in_lane
+    pool.map = each_in_lane
 
 
 def _submit_in_turn(submit: Any, function: Any, /, *arguments: Any, **keywords: Any) -> Any:
-    """Alone, such a thread has none of the node's context variables. So it gets only those of Cleancut."""
-    run, step = RUNNING.get(None), INNER.get()
+    """Submit work with only Cleancut's context variables. Without Cleancut, the thread would inherit none."""
+    run = RUNNING.get(None)
+    step = INNER.get()
     # If the event loop waits for the pool, no step can end.
     if run is None or run.stored or run.stalled or run.is_on_the_loop() or step is None or step.closed:
         return submit(function, *arguments, **keywords)
     ours = {variable: value for variable, value in copy_context().items() if variable.name.startswith("cleancut ")}
     lane = step.current_lane().task()
-    ours[LANE] = lane.named(
-        lane.name
-    )  # without LangGraph's variables, the nodes of two such graphs have the same names
+    # Without LangGraph's variables, the nodes of two such graphs have equal names, so the lane must separate them.
+    ours[LANE] = lane.named(lane.name)
 
     def work() -> Any:
         with ExitStack() as stack:

@@ -1,6 +1,7 @@
-"""Messages that were saved or loaded lately, so that a turn of a long conversation serializes only the new ones.
+"""Caches recently saved or loaded messages, so that a turn of a long conversation serializes only the new ones.
 
-A node may change any message in place, and LangGraph's own checkpointers save that. So all are compared, in loops of C.
+A node may mutate any message, and LangGraph's own checkpointers would save that. So every message is checked for
+changes, using list comparisons that run in C. A *ref* is a value's content address (`cleancut.langgraph.values`).
 """
 
 # ruff: noqa: ANN401 - the values of any graph
@@ -21,15 +22,15 @@ from langchain_core.messages import AIMessage, HumanMessage, SystemMessage, Tool
 from cleancut.langgraph import pinned
 
 PLAIN_MESSAGES: Final = {cls: set(cls.model_fields) for cls in (AIMessage, HumanMessage, SystemMessage, ToolMessage)}
-"""With their fields. A message that was loaded has set them all, so all such messages share that set."""
+"""The cacheable message classes, with their field names. Loaded messages share this set as their "fields set"."""
 _EMPTY: Final[dict[type, object]] = {dict: {}, list: []}
 _MEMO_BYTES: Final = 64 << 20
 _BLOCK: Final = 32
-"""So many messages are compared at once, and stay in the processor's cache meanwhile. A multiple of `_RUN` in `values`."""
+"""How many messages are compared at once, so that they fit the CPU cache. A multiple of `_RUN` in `values`."""
 
 
 class _Memo:
-    """The fields of messages. Comparing and copying them is faster than serializing.
+    """A process-wide cache of message fields. Comparing and copying them is faster than serializing.
 
     The objects themselves are not kept, because nodes change messages in place.
     """
@@ -43,8 +44,8 @@ class _Memo:
     def note(self, message: Any, ref: bytes, size: int) -> None:
         if type(message) not in PLAIN_MESSAGES or message.__pydantic_extra__:
             return
-        parts = {key: each for key, each in vars(message).items() if type(each) not in {str, NoneType}}
-        empty = tuple((key, type(each)) for key, each in parts.items() if type(each) in _EMPTY and not each)
+        parts = {key: value for key, value in vars(message).items() if type(value) not in {str, NoneType}}
+        empty = tuple((key, type(value)) for key, value in parts.items() if type(value) in _EMPTY and not value)
         for key, _ in empty:
             del parts[key]
         try:
@@ -56,24 +57,27 @@ class _Memo:
         except ValueError:  # it holds more than plain data
             return
         if self.size > _MEMO_BYTES:
-            self.by_id, self.by_ref, self.size = {}, {}, 0
+            self.by_id = {}
+            self.by_ref = {}
+            self.size = 0
         self.by_id[message.id] = fields, ref
         self.by_ref[ref] = type(message), fields, self._shapes.setdefault(empty, empty), nested
         self.size += size + 1024
 
     def message(self, ref: bytes) -> Any:
-        if (found := self.by_ref.get(ref)) is None:
+        if (cached := self.by_ref.get(ref)) is None:
             return None
-        cls, fields, empty, nested = found
+        cls, fields, empty, nested = cached
         fields = fields | marshal.loads(nested) if nested else fields.copy()  # noqa: S302 - made in `note`
         for key, make in empty:
             fields[key] = make()
-        made, put = cls.__new__(cls), object.__setattr__
-        put(made, "__dict__", fields)
-        put(made, "__pydantic_fields_set__", PLAIN_MESSAGES[cls])
-        put(made, "__pydantic_extra__", {})
-        put(made, "__pydantic_private__", None)
-        return made
+        message = cls.__new__(cls)
+        set_attribute = object.__setattr__
+        set_attribute(message, "__dict__", fields)
+        set_attribute(message, "__pydantic_fields_set__", PLAIN_MESSAGES[cls])
+        set_attribute(message, "__pydantic_extra__", {})
+        set_attribute(message, "__pydantic_private__", None)
+        return message
 
 
 MEMO: Final = _Memo()
@@ -81,7 +85,7 @@ MEMO: Final = _Memo()
 
 @dataclass(slots=True)
 class _Block:
-    """Some messages in a row, as they were saved."""
+    """Consecutive messages, with a snapshot of their contents at the time they were saved."""
 
     messages: list[Any] = field(default_factory=list)
     refs: list[bytes] = field(default_factory=list)
@@ -89,12 +93,12 @@ class _Block:
     holders: list[object] = field(default_factory=list)
     """The messages, their dicts of fields, and their empty lists and dicts."""
     parts: list[object] = field(default_factory=list)
-    """What these held."""
+    """The objects that `holders` referred to when they were saved."""
     nested: list[object] = field(default_factory=list)
-    """The other lists and dicts, which may change further down."""
+    """The non-empty lists and dicts, which need a deep comparison with `copies`."""
     copies: list[object] = field(default_factory=list)
     is_plain: bool = True
-    """Otherwise a change of one of them could stay unseen."""
+    """All messages are cacheable. Otherwise the block always counts as changed."""
 
     def add(self, message: Any, ref: bytes) -> None:
         self.messages.append(message)
@@ -103,7 +107,8 @@ class _Block:
         if noted is None or type(message) is not noted[0]:
             self.is_plain = False
             return
-        now, (_, fields, empty, nested) = vars(message), noted
+        now = vars(message)
+        (_, fields, empty, nested) = noted
         holders = [message, now, message.__pydantic_extra__, *[now[key] for key, _ in empty]]
         self.holders += holders
         self.parts += gc.get_referents(*holders)
@@ -119,13 +124,13 @@ class _Block:
 
 
 class Recent:
-    """The long list of messages that one thread has saved last. Its next run gets those objects that nobody has changed."""
+    """The message list that one LangGraph thread saved last. Its next run reuses the unchanged message objects."""
 
     def __init__(self) -> None:
         self.untouched = False
         """No code of the program has run since the state was loaded."""
         self.ref = b""
-        """Of the list. Empty: nothing here counts."""
+        """The list's ref. If it is empty, the cache is invalid."""
         self._messages: list[Any] = []
         self._blocks: list[_Block] = []
         self._by_id: dict[str, Any] = {}
@@ -134,61 +139,67 @@ class Recent:
     def save(
         self, messages: list[Any], item: Callable[[Any], bytes], runs: Callable[[list[bytes]], list[bytes]]
     ) -> list[bytes]:
-        """Hold this list from now on, and return its runs of refs. `item` and `runs` are only asked for what has changed."""
+        """Cache a list and return its grouped refs. `item` stores a changed message, and `runs` groups refs."""
         known, before = (self._blocks, self._messages) if self.ref else ([], [])
-        self.ref, self._blocks = b"", []
+        self.ref = b""
+        self._blocks = []
         has_grown = bool(before) and _equal(messages[: len(before)], before)
         is_checked = self.untouched and has_grown and messages[0] is before[0]
         for start, old in zip(range(0, len(messages), _BLOCK), chain(known, repeat(None)), strict=False):
             block = old or _Block()
-            is_there = has_grown or _equal(messages[start : start + len(block.messages)], block.messages)
-            if not (is_there and (is_checked or block.is_unchanged())):
-                block, has_grown = _Block(), False
+            has_same_messages = has_grown or _equal(messages[start : start + len(block.messages)], block.messages)
+            if not (has_same_messages and (is_checked or block.is_unchanged())):
+                block = _Block()
+                has_grown = False
             if new := messages[start + len(block.messages) : start + _BLOCK]:
-                for each in new:
-                    block.add(each, item(each))
+                for message in new:
+                    block.add(message, item(message))
                 block.runs = runs(block.refs)
             self._blocks.append(block)
         if has_grown:
             self._by_id |= _by_id(new := messages[len(before) :])
             self._messages += new
         else:
-            # Where the list has got an equal copy of a message, the block still watches the first object.
-            self._messages = [each for block in self._blocks for each in block.messages]
-            self._by_id, self._index = _by_id(self._messages), None
+            # If a message was replaced by an equal copy, the block still watches the original object.
+            self._messages = [message for block in self._blocks for message in block.messages]
+            self._by_id = _by_id(self._messages)
+            self._index = None
         return [run for block in self._blocks for run in block.runs]
 
     def load(self, item: Callable[[bytes], Any]) -> list[Any]:
-        """The list as it was saved. `item` gives a message that may have changed since."""
+        """Return the list as it was saved. `item` reloads a message that may have been mutated since."""
         for number, block in enumerate(self._blocks):
             if not block.is_unchanged():
                 new = _Block(runs=block.runs)
                 for ref in block.refs:
                     new.add(item(ref), ref)
-                self._blocks[number], self._messages[number * _BLOCK : (number + 1) * _BLOCK] = new, new.messages
-                self._by_id, self._index = self._by_id | _by_id(new.messages), None
+                self._blocks[number] = new
+                self._messages[number * _BLOCK : (number + 1) * _BLOCK] = new.messages
+                self._by_id = self._by_id | _by_id(new.messages)
+                self._index = None
         return [*self._messages]
 
     def by_id(self, messages: list[Any]) -> Mapping[str, Any]:
-        """Those that have an id. For this list, none is looked at."""
+        """Index messages by id. For the cached list, the existing index is reused."""
         return self._by_id if self.ref and _equal(messages, self._messages) else _by_id(messages)
 
     def share_index(self, channel: Any) -> None:
-        """Give the channel of a new run the index of the last one. ``add_messages`` would make it anew, of all messages."""
+        """Reuse the previous run's message index, which ``add_messages`` would otherwise rebuild."""
         if pinned.message_index(channel) is None or not channel.is_available():
             return
-        now, then = channel.get(), self.ref and self._index and self._index.snapshot
-        if then and type(now) is list and len(now) == len(then) and all(map(is_, now, then)):
+        messages = channel.get()
+        indexed = self.ref and self._index and self._index.snapshot
+        if indexed and type(messages) is list and len(messages) == len(indexed) and all(map(is_, messages, indexed)):
             pinned.set_message_index(channel, self._index)
         self._index = pinned.message_index(channel)
 
 
 def _by_id(messages: list[Any]) -> dict[str, Any]:
-    return {each.id: each for each in messages if getattr(each, "id", None)}
+    return {message.id: message for message in messages if getattr(message, "id", None)}
 
 
 def _equal(one: list[Any], other: list[Any]) -> bool:
     try:
         return one == other
-    except ValueError:  # a message has got an array
+    except ValueError:  # a message contains an array, whose comparison is ambiguous
         return False

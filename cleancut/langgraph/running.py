@@ -1,4 +1,4 @@
-"""The run of a graph, as the code below it finds it."""
+"""The context variable through which nodes, tools and model requests find the graph run that they belong to."""
 
 from __future__ import annotations
 
@@ -19,35 +19,35 @@ from cleancut.langgraph.saver import running_loop
 
 @dataclasses.dataclass
 class Running:
-    """What the steps of a run need to know of it."""
+    """The state that a graph run shares with its steps."""
 
     graph: Any
-    """None: the run is inside a model, or a tool of another framework."""
+    """The hosted graph, or None inside a model or another framework's tool."""
     serde: Any
     rules: ToolRules
     loop: object = dataclasses.field(default_factory=running_loop)
     state: str = ""
     """A digest of the state with which this superstep began."""
     refs: Mapping[str, bytes] = dataclasses.field(default_factory=dict)
-    """Of that state's values."""
+    """The content address of each channel's value in that state."""
     blobs: dict[bytes, bytes] = dataclasses.field(default_factory=dict)
-    """Of that state, and of earlier ones."""
+    """The serialized values of that state and earlier ones, by content address."""
     recent: Recent = dataclasses.field(default_factory=Recent)
     channels: Any = dataclasses.field(default_factory=dict)
-    """Of the graph whose node runs here."""
+    """The channels of the graph whose node is running."""
     part: Part = dataclasses.field(default_factory=Part)
     """The superstep, node or tool that runs here."""
     input_is_noted: bool = True
     stalled: bool = False
     """The event loop waits for this thread, so no step could end."""
     stored: bool | None = False
-    """An earlier release has begun this superstep, so threads have no lanes, and subgraphs are known by their order.
+    """An old release started this superstep, so threads and subgraphs are matched to their records by position.
 
-    None: the run has not committed yet, so only its steps can tell.
+    None before the run's first commit, when only its recorded steps reveal the release.
     """
 
     streams: bool = False
-    """Whether the turn's listeners get the models' words and the tool calls."""
+    """Whether model text and tool calls are streamed to the turn's listeners."""
     question: Callable[[Any], Any] = attrgetter("value")
     """Makes a question from an ``Interrupt``."""
     shared_context: object = None
@@ -65,7 +65,7 @@ class Running:
         return self.recent.by_id(list_in(self.channels, "messages"))
 
     def is_on_the_loop(self) -> bool:
-        """Whether this thread is that of the agents."""
+        """Whether the caller runs on the agents' event loop."""
         return self.loop is not None and running_loop() is self.loop
 
 
@@ -74,7 +74,7 @@ RUNNING: ContextVar[Running | None] = ContextVar("cleancut graph")
 
 
 def running() -> Running | None:
-    """None: nothing is a step here."""
+    """Return the current run, or None if calls here are not recorded as steps."""
     try:
         run = RUNNING.get()
     except LookupError:

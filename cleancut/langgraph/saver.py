@@ -1,6 +1,9 @@
-"""LangGraph's contract for checkpointers, over the messages of `cleancut.langgraph.threads`."""
+"""Implements LangGraph's checkpointer interface with the messages of `cleancut.langgraph.threads`.
 
-# ruff: noqa: ANN401, TC002 - the values of any graph, and names for help(); `BaseCheckpointSaver` describes the methods
+"Thread" means a LangGraph thread (a conversation). Values are content-addressed blobs (`cleancut.langgraph.values`).
+"""
+
+# ruff: noqa: ANN401, TC002 - arbitrary graph values; help() needs the imported names
 
 from __future__ import annotations
 
@@ -42,7 +45,7 @@ _THREADS_CACHED: Final = 128
 
 
 def at_once(work: Awaitable[T]) -> T:
-    """The result of a coroutine that never yields. So one text serves for ``async`` and for code that blocks."""
+    """Run a coroutine that never suspends. This lets one implementation serve both async and blocking callers."""
     try:
         work.__await__().send(None)
     except StopIteration as end:
@@ -56,8 +59,12 @@ def running_loop() -> asyncio.AbstractEventLoop | None:
 
 
 def _where(config: RunnableConfig) -> tuple[str, str, str | None]:
-    given = config["configurable"]
-    return str(given["thread_id"]), given.get("checkpoint_ns", ""), given.get("checkpoint_id") or None
+    configurable = config["configurable"]
+    return (
+        str(configurable["thread_id"]),
+        configurable.get("checkpoint_ns", ""),
+        configurable.get("checkpoint_id") or None,
+    )
 
 
 def _config(thread: str, key: tuple[str, str]) -> RunnableConfig:
@@ -72,7 +79,7 @@ def _blocking(name: str) -> Any:
 
 
 class Checkpointer(base.BaseCheckpointSaver[int]):
-    """A subclass says in `ask` where threads are."""
+    """The common logic. A subclass implements `ask`, which reaches the storage of a thread."""
 
     blocks = saves_tuples = loads_tuples = False
     recent: Recent | None = None
@@ -80,12 +87,12 @@ class Checkpointer(base.BaseCheckpointSaver[int]):
     def __init__(self, serde: SerializerProtocol | None) -> None:
         super().__init__(serde=serde)
         self.known: Callable[[str], dict[bytes, bytes]] = functools.lru_cache(_THREADS_CACHED)(lambda _: {})
-        """The blobs that a thread is believed to have. The thread checks that."""
+        """Returns the blobs that a thread is believed to have. The thread verifies that on each write."""
         self._last: Callable[[str], list[Saved]] = functools.lru_cache(_THREADS_CACHED)(lambda _: [])
         """The checkpoint of a thread that was read or written last."""
 
     async def ask(self, thread: str, message: Any) -> Any:
-        """Give a thread a message. If `blocks` is set, do not yield."""
+        """Send a message to a thread and return its reply. This must not suspend if `blocks` is set."""
         raise NotImplementedError
 
     def blocking_twin(self) -> Self:
@@ -101,25 +108,30 @@ class Checkpointer(base.BaseCheckpointSaver[int]):
         known.update(new)
 
     async def _send(self, thread: str, rows: Rows, blobs: dict[bytes, bytes]) -> bool:
-        batch, size = Rows(thread=thread), 0
+        batch = Rows(thread=thread)
+        size = 0
         for ref, blob in blobs.items():
             if size and size + len(blob) > BATCH_BYTES:
                 if not await self.ask(thread, batch):
                     return False
-                batch, size = Rows(thread=thread), 0
-            batch.blobs[ref], size = blob, size + len(blob)
+                batch = Rows(thread=thread)
+                size = 0
+            batch.blobs[ref] = blob
+            size = size + len(blob)
         return bool(await self.ask(thread, Rows(rows.checkpoints, rows.writes, batch.blobs, thread)))
 
     async def _find(self, thread: str, find: Find) -> Rows:
-        """With all their blobs."""
-        known, rows = self.known(thread), await self.ask(thread, find)
+        """Return the matching checkpoints together with all their blobs."""
+        known = self.known(thread)
+        rows = await self.ask(thread, find)
         while True:
             blobs, missing = reach(rows.refs(), known)
             if not missing:
                 return Rows(rows.checkpoints, rows.writes, blobs)
             known.update(fetched := (await self.ask(thread, Fetch(list(missing)))).blobs)
             if not fetched:  # they were deleted meanwhile
-                before, rows = rows, await self.ask(thread, find)
+                before = rows
+                rows = await self.ask(thread, find)
                 if rows == before:
                     raise LookupError(f"thread {thread!r} lacks {len(missing)} values of its checkpoints")
 
@@ -134,7 +146,7 @@ class Checkpointer(base.BaseCheckpointSaver[int]):
         checkpoint["channel_values"] = {channel: load(ref) for channel, ref in saved.values.items()}
         writes = sorted((w for w in rows.writes if w.key == saved.key), key=lambda w: (w.path, w.task, w.index))
         parent = _config(thread, (saved.parent, saved.key[1])) if saved.parent else None
-        pending = [(each.task, each.channel, load(each.value)) for each in writes]
+        pending = [(write.task, write.channel, load(write.value)) for write in writes]
         return base.CheckpointTuple(_config(thread, saved.key), checkpoint, metadata, parent, pending)
 
     async def aget_tuple(self, config: RunnableConfig) -> base.CheckpointTuple | None:
@@ -145,9 +157,10 @@ class Checkpointer(base.BaseCheckpointSaver[int]):
 
     async def aput(self, config: RunnableConfig, checkpoint: Any, metadata: Any, new_versions: Any) -> RunnableConfig:
         thread, ns, parent = _where(config)
-        known, about = self.known(thread), base.get_checkpoint_metadata(config, metadata)
+        known = self.known(thread)
+        about = base.get_checkpoint_metadata(config, metadata)
         values = Values(self.serde, known, self.recent, tuples=self.saves_tuples)
-        before = next((each.values for each in self._last(thread) if each.key == (parent, ns)), {})
+        before = next((last.values for last in self._last(thread) if last.key == (parent, ns)), {})
         refs = {
             channel: before[channel]
             if channel not in new_versions and before.get(channel) in known
@@ -163,7 +176,8 @@ class Checkpointer(base.BaseCheckpointSaver[int]):
 
     async def aput_writes(self, config: RunnableConfig, writes: Any, task_id: str, task_path: str = "") -> None:
         thread, ns, identity = _where(config)
-        values, key = Values(self.serde, known := self.known(thread), tuples=False), (identity or "", ns)
+        values = Values(self.serde, known := self.known(thread), tuples=False)
+        key = (identity or "", ns)
         rows = [
             Write(key, task_path, task_id, base.WRITES_IDX_MAP.get(channel, index), channel, values.keep(value))
             for index, (channel, value) in enumerate(writes)
@@ -174,7 +188,7 @@ class Checkpointer(base.BaseCheckpointSaver[int]):
 
 
 class Local(Checkpointer):
-    """For a thread that is at hand."""
+    """A checkpointer with direct access to a single `Thread`."""
 
     def __init__(self, serde: SerializerProtocol | None, thread: Thread) -> None:
         super().__init__(serde)
@@ -184,22 +198,23 @@ class Local(Checkpointer):
         """Called before LangGraph reads the input of a run that has this checkpointer."""
 
     async def ask(self, thread: str, message: Any) -> Any:
-        how: Any = {Rows: self.thread.add, Find: self.thread.find, Fetch: self.thread.fetch}
-        return how[type(message)](message)
+        handlers: Any = {Rows: self.thread.add, Find: self.thread.find, Fetch: self.thread.fetch}
+        return handlers[type(message)](message)
 
 
 class Saver(Checkpointer):
-    """A checkpointer, sync and async: ``builder.compile(checkpointer=Saver(team))``. Somebody must host `Threads`.
+    """A sync and async checkpointer: ``builder.compile(checkpointer=Saver(team))``. A participant must host `Threads`.
 
     Args:
-        team: How it reaches the threads. With a participant or a `Client`, make it on their event loop, and use its sync
-            methods in other threads.
+        team: The connection to the cluster. With a participant or a `Client`, create the saver on its event loop, and
+            call the sync methods from other threads.
         serde: LangGraph's serializer.
     """
 
     def __init__(self, team: Participant | Client | BlockingClient, *, serde: SerializerProtocol | None = None) -> None:
         super().__init__(serde)
-        self._team, self._loop = team, running_loop()
+        self._team = team
+        self._loop = running_loop()
 
     async def ask(self, thread: str, message: Any) -> Any:
         name = quote(thread, safe="", errors="surrogatepass")
@@ -213,8 +228,8 @@ class Saver(Checkpointer):
             return await call()
         if self._loop is None or self._loop is running_loop() or not self._loop.is_running():
             raise LocalProtocolError(
-                f"this Saver has a {type(self._team).__name__}, so its sync methods need that one's event loop in another "
-                "thread. Use graph.ainvoke and graph.aget_state, or Saver(BlockingClient(...))"
+                f"this Saver has a {type(self._team).__name__}, so its sync methods need that object's event loop to "
+                "run in another thread. Use graph.ainvoke and graph.aget_state, or Saver(BlockingClient(...))"
             )
         return asyncio.run_coroutine_threadsafe(call(), self._loop).result()
 
@@ -226,7 +241,8 @@ class Saver(Checkpointer):
         before: RunnableConfig | None = None,
         limit: int | None = None,
     ) -> AsyncIterator[base.CheckpointTuple]:
-        given, count = (config or {}).get("configurable", {}), 0
+        given = (config or {}).get("configurable", {})
+        count = 0
         end = (before["configurable"]["checkpoint_id"], "") if before else None
         find = Find(given.get("checkpoint_ns"), given.get("checkpoint_id") or None, end, min(limit or _PAGE, _PAGE))
         for thread in [str(given["thread_id"])] if "thread_id" in given else await self.ask("", Which([""])):
@@ -240,9 +256,9 @@ class Saver(Checkpointer):
                     return
 
     def list(self, config: RunnableConfig | None, **which: Any) -> Iterator[base.CheckpointTuple]:
-        found = self.blocking_twin().alist(config, **which)
-        while (each := at_once(anext(found, None))) is not None:
-            yield each
+        checkpoints = self.blocking_twin().alist(config, **which)
+        while (checkpoint := at_once(anext(checkpoints, None))) is not None:
+            yield checkpoint
 
     async def adelete_thread(self, thread_id: str) -> None:
         await self.aprune([thread_id], strategy="delete")

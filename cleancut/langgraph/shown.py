@@ -1,6 +1,7 @@
-"""The results of a graph's steps as people read them in the history. They are recorded as LangGraph serializes them.
+"""Decodes the recorded results of a graph's steps into readable plain data for the history.
 
-No class is made from them. What another serializer has written, such as one that encrypts, stays as it is.
+The blob format is described in `cleancut.langgraph.values`. No class is instantiated. Data from a custom serializer,
+such as an encrypting one, is not decoded.
 """
 
 # ruff: noqa: ANN401 - the values of any graph
@@ -21,33 +22,34 @@ _STEERING: Final = ("branch:", "join:", "__pregel_", "__no_writes__")
 
 
 def node(result: Any) -> Any:
-    """What a node has written, by channel. A channel that it has written twice has a list of both."""
+    """Return a node's writes by channel. Several writes to one channel become a list."""
     if isinstance(result, dict):  # it has stopped with a question
         return dict([result["outcome"]])
     _, writes, packed, *_ = result
-    blobs, written = msgpack.decode(packed), dict[str, list[Any]]()
+    blobs = msgpack.decode(packed)
+    written = dict[str, list[Any]]()
     for name, ref in writes:
         if not name.startswith(_STEERING):
             written.setdefault(name, []).append(_said(_loaded(ref, blobs)))
-    return {name: each[0] if len(each) == 1 else each for name, each in written.items()}
+    return {name: values[0] if len(values) == 1 else values for name, values in written.items()}
 
 
 def tool(outcome: bytes) -> Any:
     """What a tool has returned, or the question with which it has stopped."""
-    how, what = _loaded(outcome, {})
-    return _said(what) if how == "value" else {how: _said(what)}
+    status, value = _loaded(outcome, {})
+    return _said(value) if status == "value" else {status: _said(value)}
 
 
 def model(result: Any) -> Any:
-    """The model's answer. That of a stream is put together, since a secret may lie in several of its chunks."""
+    """Return a model's response. Stream chunks are joined, so that redaction finds a secret that spans them."""
     answer = _loaded(result, {})
-    if isinstance(answer, dict):  # of a decision model
+    if isinstance(answer, dict):  # from a decision model
         return answer
-    if not all(isinstance(each, dict) for each in answer):
+    if not all(isinstance(chunk, dict) for chunk in answer):
         answers = [_said(message) for message, _ in answer[0]]
         return answers[0] if len(answers) == 1 else answers
     calls: dict[object, dict[str, str]] = {}
-    for part in (each for chunk in answer for each in chunk["tool_call_chunks"]):
+    for part in (piece for chunk in answer for piece in chunk["tool_call_chunks"]):
         call = calls.setdefault(part["index"], {"name": "", "args": ""})
         call.update({key: call[key] + (part[key] or "") for key in call})
     return _answer("".join(map(_text, answer)), calls.values())
@@ -70,7 +72,7 @@ def _items(blob: bytes, blobs: Mapping[bytes, bytes]) -> Iterator[Any]:
 
 
 def _object(code: int, data: memoryview) -> Any:
-    """An object is its module, its class, and what it is made of."""
+    """Decode a serialized object, which is ``[module, class, contents]``, to its contents."""
     match _decode(data):
         case [str(), str(), made_of, *_]:
             return made_of
@@ -82,21 +84,23 @@ _decode: Final[Any] = msgpack.Decoder(ext_hook=_object).decode
 
 
 def _said(value: Any) -> Any:
-    """A value in which each message is its text and its tool calls."""
+    """Replace each message in a value by its text and tool calls."""
     if isinstance(value, list):
         return list(map(_said, value))
     if not isinstance(value, dict):
         return value
     if "response_metadata" in value and value.get("type") in _MESSAGES:
         return _answer(_text(value), value.get("tool_calls") or ())
-    return {key: _said(each) for key, each in value.items()}
+    return {key: _said(item) for key, item in value.items()}
 
 
 def _text(message: dict[str, Any]) -> str:
     parts = message["content"] if isinstance(message["content"], list) else [message["content"]]
-    return "".join(each if isinstance(each, str) else each.get("text", "") for each in parts)
+    return "".join(part if isinstance(part, str) else part.get("text", "") for part in parts)
 
 
 def _answer(text: str, calls: Iterable[dict[str, Any]]) -> Any:
-    made = [{"tool": each["name"], "arguments": each["args"]} for each in calls]
-    return ({"text": text} if text else {}) | {"calls": made} if made else text
+    shown = [{"tool": call["name"], "arguments": call["args"]} for call in calls]
+    if not shown:
+        return text
+    return {"text": text, "calls": shown} if text else {"calls": shown}

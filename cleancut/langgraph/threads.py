@@ -1,4 +1,7 @@
-"""The checkpoints of one thread, and the agent that keeps them for a `Saver`."""
+"""Stores the checkpoints of a LangGraph thread (a conversation), and defines the agent that does so for a `Saver`.
+
+Checkpoints refer to their values by *refs*, the content addresses of blobs (`cleancut.langgraph.values`).
+"""
 
 from __future__ import annotations
 
@@ -13,11 +16,11 @@ from cleancut.langgraph.values import children, reach
 from participant import Agent, Context, handler, keyed, message
 
 Key: TypeAlias = tuple[str, str]
-"""Of a checkpoint: its id, which grows with time, and its namespace."""
+"""A checkpoint's id, which increases over time, and its namespace."""
 INDEX: Final = "langgraph-thread/%index"
-"""It knows the threads and their runs. No thread has this name, since ``%`` is quoted in theirs."""
+"""The agent that indexes threads by run. No thread has this name, since ``%`` is escaped in thread names."""
 BATCH_BYTES: Final = 4 << 20
-"""Of the blobs in one message."""
+"""The target size of the blobs in one message."""
 
 
 class Saved(Struct, array_like=True):
@@ -30,7 +33,7 @@ class Saved(Struct, array_like=True):
     """The checkpoint without its values, and its metadata."""
     values: dict[str, bytes]
     deltas: list[str]
-    """Channels whose value is made of the ancestors' writes."""
+    """The channels whose value is rebuilt from the writes of ancestor checkpoints."""
 
 
 class Write(Struct, array_like=True):
@@ -46,7 +49,7 @@ class Write(Struct, array_like=True):
 
 @message("langgraph.rows")
 class Rows(Struct):
-    """As a message, it adds these. The reply is False, and nothing is added, if they rest on a blob that is not there."""
+    """A batch of rows. As a message it adds them, or replies False and adds nothing if a required blob is missing."""
 
     checkpoints: list[Saved] = []
     writes: list[Write] = []
@@ -54,13 +57,16 @@ class Rows(Struct):
     thread: str = ""
 
     def refs(self) -> list[bytes]:
-        """Of the values."""
-        return [*(ref for each in self.checkpoints for ref in each.values.values()), *(w.value for w in self.writes)]
+        """Return the refs of all values in the checkpoints and writes."""
+        return [
+            *(ref for checkpoint in self.checkpoints for ref in checkpoint.values.values()),
+            *(write.value for write in self.writes),
+        ]
 
 
 @message("langgraph.find")
 class Find(Struct):
-    """Asks for the newest checkpoints that fit, with their writes."""
+    """Requests the newest matching checkpoints, with their writes."""
 
     ns: str | None = None
     id: str | None = None
@@ -70,7 +76,7 @@ class Find(Struct):
 
 @message("langgraph.fetch")
 class Fetch(Struct):
-    """Asks for blobs. The reply has those that exist, as far as they fit into it."""
+    """Requests blobs. The reply contains those that exist, up to about `BATCH_BYTES`."""
 
     refs: list[bytes]
 
@@ -86,7 +92,7 @@ class Delete(Struct):
 
 @message("langgraph.note")
 class Note(Struct):
-    """Tells the index which runs a thread has got, or has lost. The run ``""`` stands for the thread itself."""
+    """Reports a thread's added or removed runs to the index. The run ``""`` represents the thread itself."""
 
     thread: str
     runs: list[str]
@@ -102,7 +108,7 @@ class Which(Struct):
 
 @dataclass
 class Thread:
-    """Carries these messages out, on an agent's fields or on plain dicts."""
+    """Implements the storage operations, on an agent's fields or on plain dicts."""
 
     checkpoints: MutableMapping[Key, Saved] = field(default_factory=dict)
     writes: MutableMapping[tuple[str, str, str, int], Write] = field(default_factory=dict)
@@ -113,34 +119,36 @@ class Thread:
         if any(ref[:1] == b"#" and ref not in rows.blobs and ref not in self.blobs for ref in needed):
             return False
         self.blobs.update({ref: blob for ref, blob in rows.blobs.items() if ref not in self.blobs})
-        self.checkpoints.update({each.key: each for each in rows.checkpoints})
+        self.checkpoints.update({checkpoint.key: checkpoint for checkpoint in rows.checkpoints})
         for write in rows.writes:
-            # Errors and interrupts have negative indexes, and the last one counts. Of other writes the first one does.
+            # For errors and interrupts (negative indexes) the last write wins. Otherwise the first one does.
             if (key := (*write.key, write.task, write.index)) not in self.writes or write.index < 0:
                 self.writes[key] = write
         return True
 
     def find(self, find: Find) -> Rows:
         keys = self.checkpoints.keys() if find.id is None or find.ns is None else [(find.id, find.ns)]
-        fit = (key for key in keys if find.ns in (None, key[1]) and find.id in (None, key[0]))
-        newest = heapq.nlargest(find.limit, (key for key in fit if find.before is None or key < find.before))
-        found = [self.checkpoints[key] for key in newest if key in self.checkpoints]
+        matching = (key for key in keys if find.ns in (None, key[1]) and find.id in (None, key[0]))
+        newest = heapq.nlargest(find.limit, (key for key in matching if find.before is None or key < find.before))
+        checkpoints = [self.checkpoints[key] for key in newest if key in self.checkpoints]
         scan = getattr(self.writes, "scan", lambda key: [pair for pair in self.writes.items() if pair[0][:2] == key])
-        return Rows(found, [write for each in found for _, write in scan(each.key)])
+        return Rows(checkpoints, [write for checkpoint in checkpoints for _, write in scan(checkpoint.key)])
 
     def fetch(self, fetch: Fetch) -> Rows:
-        found, size = {}, 0
+        blobs = {}
+        size = 0
         for ref in fetch.refs:
             if size < BATCH_BYTES and (blob := self.blobs.get(ref)) is not None:
-                found[ref], size = blob, size + len(blob)
-        return Rows(blobs=found)
+                blobs[ref] = blob
+                size = size + len(blob)
+        return Rows(blobs=blobs)
 
     def newest(self) -> list[Key]:
         """The newest checkpoint of each namespace."""
         return list({key[1]: key for key in sorted(self.checkpoints)}.values())
 
     def keep_only(self, wanted: Collection[Key]) -> dict[bytes, bytes]:
-        """Delete all but these checkpoints and what they rest on. Returns the blobs that stay."""
+        """Delete everything except these checkpoints and their dependencies. Returns the remaining blobs."""
         kept: dict[Key, Saved] = {}
         for key in sorted(wanted):
             saved = kept[key] = self.checkpoints[key]
@@ -150,14 +158,14 @@ class Thread:
                 deltas -= saved.values.keys()
         writes = {key: self.writes[key] for key in self.writes if key[:2] in kept}
         blobs, _ = reach(Rows([*kept.values()], [*writes.values()]).refs(), self.blobs)
-        for rows, stay in ((self.checkpoints, kept), (self.writes, writes), (self.blobs, blobs)):
-            for gone in [each for each in rows if each not in stay]:
-                del rows[gone]  # type: ignore[arg-type]
+        for rows, retained in ((self.checkpoints, kept), (self.writes, writes), (self.blobs, blobs)):
+            for obsolete in [row for row in rows if row not in retained]:
+                del rows[obsolete]  # type: ignore[arg-type]
         return blobs
 
 
 class Threads(Agent, kind="langgraph-thread", history=False):
-    """Keeps what a `Saver` saves: one agent on demand for each thread. Give it to ``Participant(hosts=[...])``.
+    """The storage of a `Saver`, with one on-demand agent per thread. Pass it to ``Participant(hosts=[...])``.
 
     Its turns have no history, since their messages are the checkpoints, which ``get_state_history`` gives.
     """
@@ -166,14 +174,14 @@ class Threads(Agent, kind="langgraph-thread", history=False):
     writes = keyed(tuple[str, str, str, int], Write)
     blobs = keyed(bytes, bytes)
     runs = keyed(tuple[str, str], bool)
-    """Run and thread. A thread has those that the index knows of it."""
+    """The set of (run, thread) pairs. A thread's agent holds those that it has reported to the index."""
 
     def _thread(self) -> Thread:
         return Thread(self.checkpoints, self.writes, self.blobs)
 
     @handler
     async def _on_rows(self, ctx: Context, rows: Rows) -> bool:
-        runs = {"", *(each.run for each in rows.checkpoints)}
+        runs = {"", *(checkpoint.run for checkpoint in rows.checkpoints)}
         if not self._thread().add(rows):
             return False
         await self._note(ctx, Note(rows.thread, sorted(r for r in runs if (r, rows.thread) not in self.runs), True))  # noqa: FBT003

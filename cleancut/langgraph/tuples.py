@@ -1,4 +1,4 @@
-"""LangGraph's serializer makes lists of tuples. A run that goes on after a crash needs them as they were."""
+"""Preserves tuples, which LangGraph's serializer turns into lists, so that a resumed run sees its original values."""
 
 # ruff: noqa: ANN401 - the values of any graph
 
@@ -15,30 +15,30 @@ _HOLDERS: Final = {tuple, list, dict, *_WRAPS}
 
 
 def tuples_in(value: Any) -> list[Any]:
-    """Whether it is a tuple, and then the same with its position for each item that has one. Empty: there is none."""
+    """Locate the tuples in a value, as ``[is_tuple, [index, nested layout], ...]``. Returns [] if there are none."""
     if (cls := type(value)) not in _HOLDERS:
         return []
     if cls in _WRAPS:
         return tuples_in(getattr(value, _WRAPS[cls]))
     items = enumerate(value.values() if cls is dict else value)
-    inside = [[at, found] for at, each in items if type(each) in _HOLDERS and (found := tuples_in(each))]
+    inside = [[index, found] for index, item in items if type(item) in _HOLDERS and (found := tuples_in(item))]
     return [cls is tuple, *inside] if inside or cls is tuple else []
 
 
-def with_tuples(value: Any, found: list[Any]) -> Any:
-    """A loaded value with the tuples that `tuples_in` has found in it."""
+def with_tuples(value: Any, layout: list[Any]) -> Any:
+    """Restore the tuples in a loaded value, using a layout from `tuples_in`."""
     if name := _WRAPS.get(type(value)):
-        object.__setattr__(value, name, with_tuples(getattr(value, name), found))
+        object.__setattr__(value, name, with_tuples(getattr(value, name), layout))
     elif type(value) in {list, dict}:
         keys = [*value] if type(value) is dict else range(len(value))
-        for at, inside in found[1:]:
-            value[keys[at]] = with_tuples(value[keys[at]], inside)
-        return tuple(value) if found[0] else value
+        for index, inside in layout[1:]:
+            value[keys[index]] = with_tuples(value[keys[index]], inside)
+        return tuple(value) if layout[0] else value
     return value
 
 
 def with_lists(value: Any) -> Any:
-    """A value with lists in place of its tuples. A message without a declared type cannot have those."""
+    """Replace tuples by lists, since a message without a declared type cannot contain tuples."""
     if type(value) in {dict, Output}:
-        return {key: with_lists(each) for key, each in value.items()}
+        return {key: with_lists(item) for key, item in value.items()}
     return [*map(with_lists, value)] if type(value) in {list, tuple} else value

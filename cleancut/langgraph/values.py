@@ -1,8 +1,11 @@
-"""Values as trees of blobs that are named by their content, so a checkpoint costs only what is new in it.
+"""Stores values as trees of content-addressed blobs, so that a checkpoint writes only what has changed.
 
-A blob's first byte says what it is. ``v``: a value as LangGraph serializes it. ``L``: the refs of a list's items. ``D``:
-those of a dict's keys and values, in turn. ``R``: a run of refs that stands in their place. A ref is ``#`` and a digest,
-or a short ``v`` blob itself. A ``v`` blob names its encoding, and after a tab it may say where the value has tuples.
+A *ref* is ``#`` followed by a blob's digest, or a short ``v`` blob inline. A blob's first byte gives its type:
+
+* ``v``: a value in LangGraph's serialization. The header has the encoding and, after a tab, the location of any tuples.
+* ``L``: the refs of a list's items.
+* ``D``: the refs of a dict's keys and values, alternating.
+* ``R``: a *run*, which is an inner tree node that groups consecutive refs.
 """
 
 # ruff: noqa: ANN401, TC002 - the values of any graph, and names for help()
@@ -20,17 +23,17 @@ from cleancut.langgraph.recent import MEMO, PLAIN_MESSAGES, Recent
 from cleancut.langgraph.tuples import tuples_in, with_tuples
 
 _RUN: Final = 16
-"""Refs in one blob. An append writes one blob anew on each level of the tree."""
+"""The tree's fan-out. An append rewrites one blob on each level."""
 _INLINE_BYTES: Final = 32
 
 
 def ref_of(data: bytes) -> bytes:
-    """The name of these bytes."""
+    """Return the content address of a blob."""
     return b"#" + blake3(data).digest(15)
 
 
 def parts_of(blob: bytes) -> tuple[bytes, bytes, bytes]:
-    """Of a ``v`` blob: its encoding, where it has tuples, and its data."""
+    """Split a ``v`` blob into its encoding, its tuple layout and its data."""
     head, _, data = blob[1:].partition(b"\0")
     return *head.partition(b"\t")[::2], data
 
@@ -41,29 +44,31 @@ def children(blob: bytes) -> list[bytes]:
 
 
 def reach(refs: Iterable[bytes], blobs: Mapping[bytes, bytes]) -> tuple[dict[bytes, bytes], set[bytes]]:
-    """The blobs that the refs lead to, each after its children, and the refs that `blobs` lacks."""
-    found: dict[bytes, bytes] = {}
+    """Return the blobs reachable from `refs`, children first, and the refs that are missing from `blobs`."""
+    reachable: dict[bytes, bytes] = {}
     missing: set[bytes] = set()
-    _visit(refs, blobs, found, missing)
-    return found, missing
+    _visit(refs, blobs, reachable, missing)
+    return reachable, missing
 
 
-def _visit(refs: Iterable[bytes], blobs: Mapping[bytes, bytes], found: dict[bytes, bytes], missing: set[bytes]) -> None:
+def _visit(
+    refs: Iterable[bytes], blobs: Mapping[bytes, bytes], reachable: dict[bytes, bytes], missing: set[bytes]
+) -> None:
     for ref in refs:
-        if ref[:1] != b"#" or ref in found:
+        if ref[:1] != b"#" or ref in reachable:
             continue
         if (blob := blobs.get(ref)) is None:
             missing.add(ref)
             continue
         if blob[:1] != b"v":
-            _visit(children(blob), blobs, found, missing)
-        found[ref] = blob
+            _visit(children(blob), blobs, reachable, missing)
+        reachable[ref] = blob
 
 
 class Values:
-    """Turns values into refs and back. `new` gets the blobs that `known` lacks, each after its children.
+    """Converts values to refs and back. Blobs that are not in `known` are collected in `new`, children first.
 
-    Without `tuples`, those come back as lists, as from any other checkpointer.
+    With ``tuples=False``, tuples are loaded as lists, as by any other checkpointer.
     """
 
     def __init__(
@@ -74,20 +79,22 @@ class Values:
         *,
         tuples: bool = True,
     ) -> None:
-        self._serde, self._known, self._recent = serde, known, recent
+        self._serde = serde
+        self._known = known
+        self._recent = recent
         self._tuples = tuples
         self.new: dict[bytes, bytes] = {}
 
     def dump(self, value: Any) -> bytes:
-        """A value as one blob."""
+        """Serialize a value as a single blob."""
         kind, data = self._serde.dumps_typed(value)
-        found = self._tuples and kind.startswith("msgpack") and tuples_in(value)
-        return b"v" + kind.encode() + (b"\t" + json.encode(found) if found else b"") + b"\0" + data
+        layout = self._tuples and kind.startswith("msgpack") and tuples_in(value)
+        return b"v" + kind.encode() + (b"\t" + json.encode(layout) if layout else b"") + b"\0" + data
 
     def keep(self, value: Any) -> bytes:
-        """The ref of a value."""
+        """Store a value as a tree, and return its ref."""
         if type(value) is dict and value and all(type(key) is str for key in value):
-            return self._tree(b"D", [self.keep(each) for pair in value.items() for each in pair])
+            return self._tree(b"D", [self.keep(item) for pair in value.items() for item in pair])
         if type(value) is not list or not value or isinstance(value[0], int | float):
             return self._item(value)
         if (recent := self._recent) is None or len(value) <= _RUN or type(value[0]) not in PLAIN_MESSAGES:
@@ -98,7 +105,7 @@ class Values:
         return recent.ref
 
     def _runs(self, refs: list[bytes]) -> list[bytes]:
-        return [self._add(b"R" + msgpack.encode(refs[at : at + _RUN])) for at in range(0, len(refs), _RUN)]
+        return [self._add(b"R" + msgpack.encode(refs[start : start + _RUN])) for start in range(0, len(refs), _RUN)]
 
     def _tree(self, kind: bytes, refs: list[bytes]) -> bytes:
         return self._tree(kind, self._runs(refs)) if len(refs) > _RUN else self._add(kind + msgpack.encode(refs))
@@ -109,7 +116,7 @@ class Values:
             try:
                 if ref in self._known and fields == value.__dict__:
                     return ref
-            except ValueError:  # it has got an array
+            except ValueError:  # it contains an array, whose comparison is ambiguous
                 pass
         if len(blob := self.dump(value)) <= _INLINE_BYTES:
             return blob
@@ -134,17 +141,17 @@ class Values:
             if blob is not ref:
                 MEMO.note(value, ref, len(blob))
             return with_tuples(value, json.decode(tuples)) if tuples and self._tuples else value
-        # A graph walks its messages many times, which is faster if they lie together in memory. So all are decoded first.
+        # Decode first and build the messages afterwards, so that they are adjacent in memory. Graphs scan them often.
         refs = self.items(ref)
-        items = [None if each in MEMO.by_ref else self.load(each) for each in refs]
-        for at, each in enumerate(refs):
-            if items[at] is None or each in MEMO.by_ref:
-                items[at] = self.load(each)
+        items = [None if child in MEMO.by_ref else self.load(child) for child in refs]
+        for index, child in enumerate(refs):
+            if items[index] is None or child in MEMO.by_ref:
+                items[index] = self.load(child)
         return items if blob[:1] == b"L" else dict(zip(items[::2], items[1::2], strict=True))
 
     def items(self, ref: bytes) -> list[bytes]:
         """The refs of a list's items, or of a dict's keys and values. Any other value has none."""
         refs = children(self._known.get(ref, ref))
         while refs and self._known.get(refs[0], b"")[:1] == b"R":
-            refs = [each for run in refs for each in children(self._known[run])]
+            refs = [child for run in refs for child in children(self._known[run])]
         return refs

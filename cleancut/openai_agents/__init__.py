@@ -1,4 +1,4 @@
-"""The OpenAI Agents SDK in a turn: `kind` makes an agent a kind of conversations, and `run` runs one in a handler."""
+"""The OpenAI Agents SDK adapter. `kind` hosts an SDK agent as conversations, and `run` runs one in your handler."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from importlib.util import find_spec
 _found = find_spec("agents")
 if _found and _found.origin and not os.path.isfile(os.path.join(os.path.dirname(_found.origin), "run_config.py")):
     raise ImportError(
-        f"{_found.origin} hides the OpenAI Agents SDK, whose package is also called 'agents'. Rename yours, for example "
-        "to 'team', and change the lines that import it",
+        f"{_found.origin} hides the OpenAI Agents SDK, whose package is also called 'agents'. Rename yours, for "
+        "example to 'team', and change the lines that import it",
         name="agents",
         path=_found.origin,
     )

@@ -38,7 +38,7 @@ def caller_handles_approvals(declared: str | None) -> bool:
     if not _caller_mentions_interruptions():
         return False
     warn_once(
-        "a nested Runner.run returns its approvals because the calling code mentions `interruptions`. This detection is "
+        "a nested Runner.run returns its approvals because the calling code mentions `interruptions`. This is "
         'deprecated. Wrap the call in `with cleancut.openai_agents.nested_approvals("return"):`'
     )
     return True

@@ -1,4 +1,4 @@
-"""Runs an agent to its end, and keeps its conversation as state."""
+"""The adapter's entry points, which run an OpenAI Agents SDK agent and store its conversation as agent state."""
 
 # ruff: noqa: ANN401 - the runner's options, and any context and output
 
@@ -52,14 +52,14 @@ async def run(
     """`Runner.run` for a handler. Model requests and tool calls are steps, and approvals are questions.
 
     Args:
-        agent: It is not changed. ``starting_agent=`` is the same.
+        agent: The agent, which is not modified. It may also be passed as ``starting_agent=``.
         input: As for `Runner.run`.
-        cut_off: What happens to a tool call that was cut off: one rule, or one for each tool's name.
-        stream: Whether the model is asked for a stream, whose words go to the turn's listeners.
-        options: Of `Runner.run`, such as ``context`` and ``max_turns``.
+        cut_off: What happens to an interrupted tool call: one rule, or one per tool name.
+        stream: Whether to request a stream from the model, and send its text to the turn's listeners.
+        options: Options of `Runner.run`, such as ``context`` and ``max_turns``.
 
     Raises:
-        Rejected: The model has refused a request, as `cleancut.adapters.refusal` says. The client's error is its cause.
+        Rejected: The model refused a request (see `cleancut.adapters.refusal`). The client's error is its cause.
         agents.UserError: Something cannot be made durable, such as ``session=`` or a `ComputerTool`.
     """
     if (agent := agent or options.pop("starting_agent", None)) is None or input is None:
@@ -76,24 +76,25 @@ async def run(
 def run_streamed(
     *given: Any, cut_off: CutOff | Mapping[str, CutOff] | None = None, stream: bool = True, **options: Any
 ) -> agents.RunResultStreaming:
-    """`Runner.run_streamed` for a handler, with steps as in `run`. Its errors and interruptions are left to the handler.
+    """`Runner.run_streamed` with steps as in `run`. The handler must deal with its errors and interruptions.
 
-    The events of a request come when that has ended. With `stream`, the turn's listeners get the words at once.
+    A request's events are delivered once it has finished. With `stream`, the turn's listeners get the text live.
     """
     with _in_steps("run_streamed", cut_off, stream=stream):
         return agents.Runner.run_streamed(*given, **options)
 
 
 def _closed(answers: list[Answer], durable: Run) -> list[dict[str, Any]]:
-    """The items for the answers of a turn that has not ended well."""
+    """Convert the closed transcript of a failed or cancelled turn into Responses API items."""
     items: list[dict[str, Any]] = []
     for answer in answers:
         if answer.shown_only:
             items.append({"role": "assistant", "content": answer.text})
         elif answer.id and (answer.text or answer.calls):
-            given, results = durable.answers[int(answer.id)][0], {call.id: call.result or "" for call in answer.calls}
-            items.extend(each for each in given if each["type"] != "mcp_approval_request")
-            for call in (each for each in given if waits(each, given)):
+            output = durable.answers[int(answer.id)][0]
+            results = {call.id: call.result or "" for call in answer.calls}
+            items.extend(item for item in output if item["type"] != "mcp_approval_request")
+            for call in (item for item in output if waits(item, output)):
                 text = results[call["call_id"]]
                 items.append(output_for(call, text, ended=not text.startswith((UNKNOWN, NOT_MADE))))
     return items
@@ -113,50 +114,58 @@ def kind(
     undo: int = 0,
     **options: Any,
 ) -> type[Agent]:
-    """An agent class for ``Participant(hosts=[...])``. Each of its agents is one conversation, and takes `Say` and `History`.
+    """Return an agent class for ``Participant(hosts=[...])``. Each agent is a conversation with `Say` and `History`.
 
     Args:
-        name: The kind.
-        agent: Gets the first message.
+        name: The kind's name.
+        agent: The SDK agent that receives the first message.
         cut_off: As for `run`.
-        context: Makes the SDK's context for each message, from the turn's. What the run changes in it is kept.
+        context: Builds the SDK's context for each message from the turn's context. The run's changes to it are saved.
         configure: A function, ``async`` or not, of the turn's `Context` and the settings of a `SayWith`. It returns
             `options` for that message, and may return its ``context``.
         sticky_handoffs: Whether the next message goes to the agent that answered last. With False, every message
             starts at `agent`, as in an application that always calls ``Runner.run(triage, ...)``.
         stream: As for `run`.
-        history: As for `Agent`: False, or a function that takes the secrets out of a text.
-        workspace: A folder for each conversation, such as ``"./projects/{name}"``, whose content is its state. Tools
+        history: As for `Agent`: False, or a function that redacts secrets from a text.
+        workspace: A folder per conversation, such as ``"./projects/{name}"``, whose content is saved as state. Tools
             find it with `cleancut.current_workspace`. It may also be a `cleancut.workspace`.
-        undo: Each conversation can go back behind so many of its last messages, to edit one or to answer it again.
+        undo: How many of its latest messages a conversation can undo, to edit one or to regenerate its reply.
         options: ``max_turns``, ``hooks``, ``run_config`` and ``error_handlers`` of `Runner.run`.
 
     Raises:
-        TypeError: An argument is of no use here.
-        agents.UserError: A tool cannot be made durable, or two agents have one name.
+        TypeError: An argument is not supported.
+        agents.UserError: A tool cannot be made durable, or two agents have the same name.
     """
     FRAMEWORK.check()
     if not isinstance(agent, agents.Agent):
         raise TypeError(f"kind({name!r}, agent) takes an Agent of the OpenAI Agents SDK, not {agent!r}")
     if context is not None and not callable(context):
-        raise TypeError(f"context= takes a function, so that each conversation has its own: lambda ctx: {type(context).__name__}(...)")  # fmt: skip
-    if strangers := options.keys() - set(_OPTIONS):
-        raise TypeError(f"kind() takes no {min(strangers)}=: it keeps the conversation itself, and passes on only {', '.join(_OPTIONS)}")  # fmt: skip
+        raise TypeError(
+            "context= takes a function, so that each conversation has its own: "
+            f"lambda ctx: {type(context).__name__}(...)"
+        )
+    if unknown := options.keys() - set(_OPTIONS):
+        raise TypeError(
+            f"kind() takes no {min(unknown)}=: it keeps the conversation itself, "
+            f"and passes on only {', '.join(_OPTIONS)}"
+        )
     rules = ToolRules(cut_off)
     check(team(agent, tools=True), rules, {})
     watch_model_calls()
-    names = [each.name for each in team(agent)]
-    if twice := [each for each in names if names.count(each) > 1]:
-        raise agents.UserError(f"two agents are called {twice[0]!r}, so the next message could go to the wrong one")
+    names = [member.name for member in team(agent)]
+    if duplicates := [member for member in names if names.count(member) > 1]:
+        raise agents.UserError(
+            f"two agents are called {duplicates[0]!r}, so the next message could go to the wrong one"
+        )
 
     class Kind(Conversation, kind=name, history=history, undo=undo):
         if workspace is not None:
             files = as_field(workspace)
         items = value(list[dict[str, Any]], default=[])
-        """What the model gets. A handoff's filter may leave out what `lines` has."""
+        """The model's input. A handoff filter may remove items that `lines` still has."""
         speaker = value(str, default="")
         changed = keyed(str, bytes)
-        """Attributes of the context."""
+        """The encoded attributes of the SDK context that runs have changed."""
 
         def __cleancut_program__(self) -> tuple[object, ...]:
             return type(self), *program_of(agent)
@@ -171,45 +180,50 @@ def kind(
             durable = Run(rules, stream, begun=False)
             settings = options | await options_for(ctx, say, configure, (*_OPTIONS, "context"))
             if speaker is not agent and agent.input_guardrails:
-                # The runner asks only the guardrails of the agent that it starts with.
+                # The runner checks only the guardrails of its starting agent.
                 config = settings.get("run_config") or {}
                 given = config.get("input_guardrails") if isinstance(config, dict) else config.input_guardrails
-                more = {"input_guardrails": [*(given or ()), *(each for each in agent.input_guardrails if each not in speaker.input_guardrails)]}  # fmt: skip
+                inherited = [rail for rail in agent.input_guardrails if rail not in speaker.input_guardrails]
+                more = {"input_guardrails": [*(given or ()), *inherited]}
                 settings["run_config"] = config | more if isinstance(config, dict) else replace(config, **more)
             if "context" not in settings:
                 settings["context"] = context(ctx) if context else None
-            made = settings["context"]
-            Changes.apply(dict(self.changed.items()), made)
-            watch, said = Changes(made), message_of(say)
+            sdk_context = settings["context"]
+            Changes.apply(dict(self.changed.items()), sdk_context)
+            watch = Changes(sdk_context)
+            user_item = message_of(say)
 
             async def remember(answers: list[Answer] | None) -> None:
                 self.changed.update(watch.found())
-                self.items.extend([] if answers is None else [said, *_closed(answers, durable)])
+                self.items.extend([] if answers is None else [user_item, *_closed(answers, durable)])
 
-            async with self.exchange(ctx, say, remember) as written:
+            async with self.exchange(ctx, say, remember) as transcript:
                 try:
                     with setting(RUN, durable):
-                        result: Any = await agents.Runner.run(speaker, cast("Any", [*self.items, said]), **settings)
+                        result: Any = await agents.Runner.run(
+                            speaker, cast("Any", [*self.items, user_item]), **settings
+                        )
                 except Exception as error:
                     guardrail = getattr(getattr(error, "guardrail_result", error), "guardrail", None)
                     if isinstance(error, agents.InputGuardrailTripwireTriggered):
-                        # Neither the message nor the words that have got ahead of the guardrail may stay.
-                        said = {"role": "user", "content": "[A guardrail has refused this message.]"}
+                        # Drop both the message and any text that was streamed before the guardrail finished.
+                        user_item = {"role": "user", "content": "[A guardrail has refused this message.]"}
                         durable.take_back()
-                    # The runner wraps the error of a tool, which may do better at another attempt.
-                    lasts = not (isinstance(error, agents.UserError) and error.__cause__)
-                    if (told := verdict(error, lasting=(agents.AgentsException,) * lasts)) is None:
+                    # The runner wraps a tool's error in `UserError`, and a retry may fix that.
+                    is_permanent = not (isinstance(error, agents.UserError) and error.__cause__)
+                    if (rejection := verdict(error, lasting=(agents.AgentsException,) * is_permanent)) is None:
                         raise
-                    vars(told).setdefault("guardrail", guardrail.get_name() if guardrail else "")
-                    told.args = (f"the guardrail {guardrail.get_name()} has stopped the turn",) if guardrail else told.args  # fmt: skip
-                    raise told from error if told is not error else error.__cause__
-                for answer in (each for each in written.entries if isinstance(each, Answer) and each.id):
+                    vars(rejection).setdefault("guardrail", guardrail.get_name() if guardrail else "")
+                    if guardrail:
+                        rejection.args = (f"the guardrail {guardrail.get_name()} has stopped the turn",)
+                    raise rejection from error if rejection is not error else error.__cause__
+                for answer in (entry for entry in transcript.entries if isinstance(entry, Answer) and entry.id):
                     answer.text = durable.answers[int(answer.id)][1]
                 if result.new_items and (last := result.new_items[-1]).type == "message_output_item":
                     text = agents.ItemHelpers.text_message_output(last)
                     if not durable.answers or text not in durable.answers[-1][1]:
-                        written.answered(text)  # of an error handler
-            # `to_input_list` copies all of the input. Unless a handoff's filter has changed the past, only the rest is needed.
+                        transcript.answered(text)  # an error handler produced it
+            # `to_input_list` copies the whole input. Only new items are needed, unless a handoff filter changed it.
             same = len(self.items) if result.input[: len(self.items)] == self.items else 0
             rest = copy.copy(result)
             rest.input = result.input[same:]
@@ -219,13 +233,18 @@ def kind(
             return result.final_output
 
         def _speaker(self) -> agents.Agent[Any]:
-            found = next((each for each in team(agent) if each.name == (self.speaker or agent.name)), None)
-            if found is None:
-                warn_once(f"kind {name}: no handoff(...) leads to {self.speaker!r}, so {agent.name!r} takes its conversations")  # fmt: skip
-            return found or agent
+            speaker = next((member for member in team(agent) if member.name == (self.speaker or agent.name)), None)
+            if speaker is None:
+                warn_once(
+                    f"kind {name}: no handoff(...) leads to {self.speaker!r}, so {agent.name!r} takes its conversations"
+                )
+            return speaker or agent
 
-    # A caller finds the class of a typed reply through this. With `object`, a text does not name the other classes.
-    given = (each.output_type for each in team(agent))
-    outputs = (getattr(each, "output_type", None) if isinstance(each, agents.AgentOutputSchemaBase) else each for each in given)  # fmt: skip
+    # Callers find the class of a typed reply here. With `object` in the union, a text reply names no other class.
+    output_types = (member.output_type for member in team(agent))
+    outputs = (
+        getattr(output, "output_type", None) if isinstance(output, agents.AgentOutputSchemaBase) else output
+        for output in output_types
+    )
     Kind.on_say.__annotations__["return"] = Union[(object, *filter(None, outputs))]
     return Kind

@@ -1,4 +1,4 @@
-"""Reads and writes the items of the Responses API, as plain data. Pure."""
+"""Reads and builds items of OpenAI's Responses API as plain data. No I/O."""
 
 # ruff: noqa: ANN401 - any item
 
@@ -23,7 +23,7 @@ _WORDS: Final = {
     "function_call": ("function_call_arguments", "arguments"),
     "custom_tool_call": ("custom_tool_call_input", "input"),
 }
-"""For the items and parts that come in pieces: the name of their events, and the field with the whole text."""
+"""For each streamed item or part type: the prefix of its events, and the field that holds the complete text."""
 
 
 def dumped(value: Any) -> Any:
@@ -37,37 +37,48 @@ def message_of(say: Say) -> dict[str, Any]:
     def part(given: str | Attachment) -> dict[str, Any]:
         if isinstance(given, str):
             return {"type": "input_text", "text": given}
-        picture, inline = given.media_type.startswith("image/"), given.url.startswith("data:")
-        source = {"file_id": given.file_id} if given.file_id else {"image_url" if picture else "file_data" if inline else "file_url": given.url}  # fmt: skip
+        picture = given.media_type.startswith("image/")
+        inline = given.url.startswith("data:")
+        if given.file_id:
+            source = {"file_id": given.file_id}
+        elif picture:
+            source = {"image_url": given.url}
+        else:
+            source = {"file_data" if inline else "file_url": given.url}
         if picture:
             return {"type": "input_image", **source, "detail": given.detail or "auto"}
         return {"type": "input_file", **source, **({"filename": given.name or "file"} if inline else {})}
 
-    return {"role": "user", "content": [part(each) for each in say.content] if say.parts else say.text}
+    return {"role": "user", "content": [part(content) for content in say.content] if say.parts else say.text}
 
 
 def call_of(item: dict[str, Any]) -> tuple[str, str, str]:
     """A call's id, its tool, and its arguments as JSON."""
-    given: object = next((item[key] for key in ("action", "operation", "operations", "input") if key in item), {})
+    arguments: object = next((item[key] for key in ("action", "operation", "operations", "input") if key in item), {})
     tool = item.get("name") or item["type"].removesuffix("_call" if item["type"] in _LOCAL else "")
-    return item.get("call_id") or item.get("id") or "", tool, item.get("arguments") or json.dumps(given)
+    return item.get("call_id") or item.get("id") or "", tool, item.get("arguments") or json.dumps(arguments)
 
 
 def text_of(item: dict[str, Any]) -> str:
-    """Of a call's output."""
+    """Return the text of a tool call's output item."""
     output = item.get("output") or item.get("status") or ""
     if isinstance(output, str):
         return output
-    return " ".join(each.get("text") or each.get("stdout", "") + each.get("stderr", "") or f"[{each.get('type', 'no output')}]" for each in output)  # fmt: skip
+    return " ".join(
+        part.get("text") or part.get("stdout", "") + part.get("stderr", "") or f"[{part.get('type', 'no output')}]"
+        for part in output
+    )
 
 
 def waits(call: dict[str, Any], answer: list[dict[str, Any]]) -> bool:
-    """Whether an item of a model's answer needs an output. That of a hosted tool is in the answer."""
-    return call["type"] in _LOCAL and not any(each["type"].endswith("_output") and each.get("call_id") == call["call_id"] for each in answer)  # fmt: skip
+    """Whether a response item still needs an output. A hosted tool's output is already in the response."""
+    return call["type"] in _LOCAL and not any(
+        item["type"].endswith("_output") and item.get("call_id") == call["call_id"] for item in answer
+    )
 
 
 def output_for(call: dict[str, Any], text: str, *, ended: bool) -> dict[str, Any]:
-    """The output that gives a call this text. `ended`: the tool has returned it."""
+    """Build a call's output item with this text. `ended` says whether the tool really finished."""
     output: dict[str, Any] = {"type": f"{call['type']}_output", "call_id": call["call_id"], "output": text}
     if call["type"] == "shell_call":
         output["output"] = [{"stdout": text, "stderr": "", "outcome": {"type": "exit", "exit_code": int(not ended)}}]
@@ -75,25 +86,27 @@ def output_for(call: dict[str, Any], text: str, *, ended: bool) -> dict[str, Any
 
 
 def events_of(response: Response) -> list[Any]:
-    """A stream that gives this recorded answer, with each text in one piece."""
+    """Build the stream events for a recorded response, with each text as a single delta."""
 
-    def of(whole: dict[str, Any], name: str, key: str, **place: Any) -> Iterator[tuple[str, dict[str, Any]]]:
-        words, text = _WORDS.get(whole["type"], ("", ""))
-        empty = {field: whole[field][:0] for field in (text, "summary", "content") if whole.get(field)}
-        yield f"{name}.added", {**place, key: whole | empty}
+    def of(whole: dict[str, Any], name: str, key: str, **position: Any) -> Iterator[tuple[str, dict[str, Any]]]:
+        event_prefix, text_field = _WORDS.get(whole["type"], ("", ""))
+        empty = {field: whole[field][:0] for field in (text_field, "summary", "content") if whole.get(field)}
+        yield f"{name}.added", {**position, key: whole | empty}
         for field, inner in (("summary", "reasoning_summary_part"), ("content", "content_part")):
-            for at, part in enumerate(whole.get(field) or () if whole["type"] in {"message", "reasoning"} else ()):
-                yield from of(part, inner, "part", **place, **{f"{field}_index": at})
-        if words:
-            yield f"{words}.delta", {**place, "delta": whole[text]}
-            yield f"{words}.done", {**place, text: whole[text]}
-        yield f"{name}.done", {**place, key: whole}
+            for index, part in enumerate(whole.get(field) or () if whole["type"] in {"message", "reasoning"} else ()):
+                yield from of(part, inner, "part", **position, **{f"{field}_index": index})
+        if event_prefix:
+            yield f"{event_prefix}.delta", {**position, "delta": whole[text_field]}
+            yield f"{event_prefix}.done", {**position, text_field: whole[text_field]}
+        yield f"{name}.done", {**position, key: whole}
 
     record = dumped(response)
     events = [("created", {"response": {"id": response.id, "output": []}})]
-    for at, item in enumerate(record["output"]):
-        events += of(item, "output_item", "item", output_index=at, item_id=item.get("id"))
+    for index, item in enumerate(record["output"]):
+        events += of(item, "output_item", "item", output_index=index, item_id=item.get("id"))
     return [
-        construct_type(type_=ResponseStreamEvent, value={"type": f"response.{name}", "sequence_number": at, **fields})
-        for at, (name, fields) in enumerate([*events, ("completed", {"response": record})])
+        construct_type(
+            type_=ResponseStreamEvent, value={"type": f"response.{name}", "sequence_number": number, **fields}
+        )
+        for number, (name, fields) in enumerate([*events, ("completed", {"response": record})])
     ]

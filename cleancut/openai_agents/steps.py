@@ -1,7 +1,8 @@
-"""Makes the runner's model requests and tool calls steps, and its approvals questions.
+"""Records the SDK runner's model requests and tool calls as steps, and turns its approvals into questions.
 
-The SDK has no hook around these, and copies of the user's agents would miss those that guardrails and tools run. So some of
-the runner's own functions are wrapped. They do what they did before, except below `conversation.run` and any adapter's tools.
+The SDK has no hooks for these, and copying the user's agents would miss agents that guardrails and tools run. So some
+of the runner's functions are patched. The patches apply only inside this adapter's runs, and inside the tools, nodes
+and models of any adapter.
 """
 
 # ruff: noqa: ANN401 - the SDK's own functions, with any arguments
@@ -45,36 +46,44 @@ from participant.state.warn_once import warn_once
 from protocol.history.records import without_type
 
 _TAKEN: Final = (
-    *(agents.FunctionTool, agents.CustomTool, agents.ShellTool, agents.LocalShellTool, agents.ApplyPatchTool),
-    # These run inside a model request, and change nothing of the user's if that is made again.
-    *(agents.WebSearchTool, agents.FileSearchTool, agents.CodeInterpreterTool, agents.ImageGenerationTool, agents.ToolSearchTool),
-)  # fmt: skip
+    agents.FunctionTool,
+    agents.CustomTool,
+    agents.ShellTool,
+    agents.LocalShellTool,
+    agents.ApplyPatchTool,
+    # These run inside a model request, and repeating them changes none of the user's data.
+    agents.WebSearchTool,
+    agents.FileSearchTool,
+    agents.CodeInterpreterTool,
+    agents.ImageGenerationTool,
+    agents.ToolSearchTool,
+)
 _USAGE: Final = ("input_tokens", "output_tokens", "total_tokens", "input_tokens_details", "output_tokens_details")
 
 
 @dataclass
 class Run:
-    """One run of the SDK, or the inside of one of its tools."""
+    """The adapter's state for one SDK run, or for the body of one of its tools."""
 
     rules: ToolRules
     stream: bool = False
     begun: bool = True
-    """False: the next run is the one that this stands for."""
+    """False if this object was prepared for the next run that starts."""
     top: bool = False
-    """It is the run of a handler."""
+    """A handler started this run directly."""
     around: str = ""
     """Inside a tool: "step", or "agent" for an agent as a tool."""
     answers: list[tuple[list[dict[str, Any]], str]] = field(default_factory=list)
-    """The items and the text of each. An index is the id in the transcript."""
+    """The items and text of each model response. The index is the response's id in the transcript."""
     open: dict[str, str] = field(default_factory=dict)
-    """The tools of the calls whose output has not been seen."""
+    """The tool name of each call that has no output yet, by call id."""
     shown: list[Shown] = field(default_factory=list)
     naming: Callable[..., Awaitable[str]] | None = None
     name: str = ""
-    """Of a run that a tool's code has started, from its first request on."""
+    """The stable name of a nested run, which is set at its first request."""
 
     def see(self, items: Iterable[Any]) -> None:
-        """Take the outputs among these items into the transcript."""
+        """Add the tool outputs among these items to the transcript."""
         for item in items:
             if isinstance(item, dict) and item.get("type", "").endswith("_output") and item.get("call_id") in self.open:
                 line = Line("result", text_of(item), self.open.pop(item["call_id"]))
@@ -82,7 +91,7 @@ class Run:
                 self.show(line)
 
     def take_back(self) -> None:
-        """The words of this run are void, for listeners and in the transcript."""
+        """Retract this run's text, both for listeners and in the transcript."""
         for shown in self.shown:
             shown.take_back()
         for answer in current_transcript().entries:
@@ -90,7 +99,7 @@ class Run:
                 answer.text = ""
 
     def show(self, line: Line) -> None:
-        """Stream it, if this run streams."""
+        """Send a line to listeners, if streaming is enabled."""
         if self.stream:
             current().stream(line)
 
@@ -104,13 +113,13 @@ def _run() -> Run | None:
 
 
 def team(first: agents.Agent[Any], *, tools: bool = False) -> list[agents.Agent[Any]]:
-    """The agent and all that handoffs lead to; with `tools`, also the agents that are tools."""
-    found = [first]
-    for agent in found:
+    """Return the agent and all agents reachable by handoffs. With `tools`, include agents that are used as tools."""
+    members = [first]
+    for agent in members:
         for target in map(pinned.agent_behind, [*agent.handoffs, *(agent.tools if tools else ())]):
-            if target is not None and all(target is not each for each in found):
-                found.append(target)
-    return found
+            if target is not None and all(target is not member for member in members):
+                members.append(target)
+    return members
 
 
 def check(members: list[agents.Agent[Any]], rules: ToolRules, options: dict[str, Any]) -> None:
@@ -118,43 +127,48 @@ def check(members: list[agents.Agent[Any]], rules: ToolRules, options: dict[str,
     for name in ("session", "conversation_id"):
         if options.get(name) is not None:
             raise agents.UserError(
-                f"{name}= keeps the conversation where a turn that runs again writes twice, and no rollback reaches. "
-                "Leave it out, and keep the items in the agent's state"
+                f"{name}= stores the conversation externally, where a replay writes twice and a rollback has no "
+                "effect. Remove it, and keep the items in the agent's state"
             )
     for agent in members:
         if any(cls.__name__ == "SandboxAgent" for cls in type(agent).__mro__):
-            raise agents.UserError(f"{agent.name!r} is a SandboxAgent, whose workspace no snapshot holds")
+            raise agents.UserError(f"{agent.name!r} is a SandboxAgent, whose workspace cannot be saved in snapshots")
         for tool in agent.tools:
             if isinstance(tool, agents.HostedMCPTool):
                 if rules.of(tool.name) != "repeat":
                     raise agents.UserError(
-                        "HostedMCPTool acts inside a model request, which is made again after a crash. If that does no "
-                        f"harm, say cut_off={{{tool.name!r}: 'repeat'}}. Otherwise put the server into mcp_servers="
+                        "HostedMCPTool acts inside a model request, which is repeated after a crash. If that is safe, "
+                        f"declare cut_off={{{tool.name!r}: 'repeat'}}. Otherwise put the server into mcp_servers="
                     )
             elif not isinstance(tool, _TAKEN):
                 raise agents.UserError(
-                    f"Cleancut cannot record the calls of {type(tool).__name__} {tool.name!r}, so a crash would have them "
-                    "made twice. Do the same in a function_tool"
+                    f"Cleancut cannot record the calls of {type(tool).__name__} {tool.name!r}, so a crash would "
+                    "repeat them. Use a function_tool instead"
                 )
 
 
 @contextmanager
-def _begun(agent: agents.Agent[Any], given: Any, options: dict[str, Any]) -> Iterator[Run | None]:
-    """Goes around each run. None: it is not made of steps."""
-    outer, rules = _run(), adapters.rules_around()
+def _begun(agent: agents.Agent[Any], run_input: Any, options: dict[str, Any]) -> Iterator[Run | None]:
+    """Wrap a run and yield its state, or None if it is not recorded as steps."""
+    outer = _run()
+    rules = adapters.rules_around()
     inside = outer.around if outer else "step"
-    run = outer if outer and not outer.begun else Run(outer.rules) if outer else Run(rules) if rules else None
+    run: Run | None = None
+    if outer:
+        run = Run(outer.rules) if outer.begun else outer
+    elif rules:
+        run = Run(rules)
     if run is not None:
         run.begun, run.top = True, run is outer
         if options.get("hooks"):
             stay_awake()
         if inside == "step":
-            main = given[-1:] if isinstance(given, list) else given
+            main = run_input[-1:] if isinstance(run_input, list) else run_input
             run.naming = partial(
                 Naming("run").name,
                 main,
                 agent.name,
-                given,
+                run_input,
                 options.get("context"),
                 settings=agent.instructions,
                 agent=agent,
@@ -172,29 +186,29 @@ def _begun(agent: agents.Agent[Any], given: Any, options: dict[str, Any]) -> Ite
 
 async def _runner(original: Any, runner: Any, starting_agent: Any, input: Any, **options: Any) -> Any:  # noqa: A002
     agent = starting_agent
-    given = input
+    run_input = input
     outer = RUN.get()
     declared = APPROVALS.get()
     # A declaration applies to this run, and not to the runs that its tools start.
-    with _begun(agent, given, options) as run, setting(APPROVALS, None):
+    with _begun(agent, run_input, options) as run, setting(APPROVALS, None):
         if run is None:
             await run_has_ended(recorded=False)
         while True:
-            result = await original(runner, agent, given, **options)
+            result = await original(runner, agent, run_input, **options)
             if run is None:
                 return result
-            run.see(dumped(each.raw_item) for each in result.new_items if run.open)
+            run.see(dumped(item.raw_item) for item in result.new_items if run.open)
             if not result.interruptions or (outer and outer.around == "agent") or caller_handles_approvals(declared):
                 await run_has_ended()
                 return result
-            given = result.to_state()
+            run_input = result.to_state()
             async with asyncio.TaskGroup() as group:
                 answers = {call: group.create_task(_approval(call)) for call in result.interruptions}
             for call, answer in answers.items():
                 if answer.result().approved:
-                    given.approve(call)
+                    run_input.approve(call)
                 else:
-                    given.reject(call, rejection_message=answer.result().reason or None)
+                    run_input.reject(call, rejection_message=answer.result().reason or None)
             options.pop("context", None)  # the state has it, with the approvals
 
 
@@ -219,12 +233,15 @@ async def _gone(_context: Any, _arguments: str) -> str:
 
 
 class _Model:
-    """Stands for the model of one request."""
+    """A proxy for the model that runs one request as a step."""
 
     def __init__(self, model: agents.Model, agent: agents.Agent[Any], config: agents.RunConfig, run: Run) -> None:
-        self._model, self._agent, self._run, self._live = model, agent, run, False
+        self._model = model
+        self._agent = agent
+        self._run = run
+        self._live = False
         checked = agent.output_guardrails or config.output_guardrails
-        # Words must not get past a guardrail that has yet to see them, and the JSON of a typed output is no words.
+        # Text must not be streamed before an output guardrail has checked it, nor if it is a typed output's JSON.
         self._shown = run.stream and not checked and agent.output_type in (None, str)
 
     def __getattr__(self, name: str) -> Any:
@@ -243,21 +260,23 @@ class _Model:
                 if event.type == "response.output_text.delta":
                     show(event.delta)
             self._live = True
-            if (end := next((each for each in events[::-1] if each.type == "response.completed"), None)) is None:
-                raise ConnectionError("the model's stream has ended before its answer was whole")
-        items = end.response.output or [each.item for each in events if each.type == "response.output_item.done"]
+            end = next((event for event in reversed(events) if event.type == "response.completed"), None)
+            if end is None:
+                raise ConnectionError("the model's stream ended before the answer was complete")
+        items = end.response.output or [event.item for event in events if event.type == "response.output_item.done"]
         return end.response.id, items, end.response.usage
 
     async def _step(
         self, request: Callable[[], Awaitable[tuple[Any, list[Any], Any]]], given: dict[str, Any]
     ) -> Response:
-        run, offered = self._run, {tool.name for tool in given["tools"]}
+        run = self._run
+        offered = {tool.name for tool in given["tools"]}
         check([self._agent], run.rules, given)
         if run.open and run.answers:
             run.see(given["input"][-2 * len(run.answers[-1][0]) :])
 
         async def recorded() -> Any:
-            """Only what the runner reads. A whole response repeats the instructions and all tools."""
+            """Record only the fields that the runner reads. A full response repeats the instructions and tools."""
             with metered() as meter, in_client(self._model), nested_runs(run.rules):
                 response_id, output, usage = await request()
             if usage:
@@ -266,38 +285,41 @@ class _Model:
                     output_tokens=usage.output_tokens or 0,
                     model=getattr(self._model, "model", ""),
                 )
-            used, items = (
-                usage and {name: dumped(getattr(usage, name, None)) for name in _USAGE},
-                [*map(dumped, output)],
-            )
+            used = usage and {name: dumped(getattr(usage, name, None)) for name in _USAGE}
+            items = [*map(dumped, output)]
             called = offered.intersection(item["name"] for item in items if item.get("type") == "function_call")
             return {"id": response_id, "output": items, "usage": used, "called": sorted(called)}
 
         if run.naming is not None:
-            run.name, run.naming = await run.naming(), None
-        which = run.name + ascii((self._agent.name, given["system_instructions"], given["input"][-1:]))
-        # The runner numbers its tasks by the tools that there are, so a deploy would move an unnamed lane.
+            run.name = await run.naming()
+            run.naming = None
+        identity = run.name + ascii((self._agent.name, given["system_instructions"], given["input"][-1:]))
+        # Name the lane (the task's identity on replay). The runner's task order changes if a deploy adds a tool.
         with current().lane(f"model of {self._agent.name}{run.name}"):
             record = await adapters.model_step(
-                recorded, about=hashlib.sha256(which.encode()).hexdigest(), asked=asked(given), retry=None
+                recorded, about=hashlib.sha256(identity.encode()).hexdigest(), asked=asked(given), retry=None
             )
-        # The runner looks the answer's calls up in this list. A call of a tool that a deploy has taken away may have a result.
-        given["tools"].extend(agents.FunctionTool(name, "", {}, _gone) for name in record["called"] if name not in offered)  # fmt: skip
-        response, items, written = Response.construct(**record), record["output"], current_transcript()
+        # The runner looks up calls in this list. A tool that a deploy has removed may still have a recorded result.
+        given["tools"].extend(
+            agents.FunctionTool(name, "", {}, _gone) for name in record["called"] if name not in offered
+        )
+        response = Response.construct(**record)
+        items = record["output"]
+        transcript = current_transcript()
         if self._shown and not self._live:
             with self._showing() as show:
-                show(response.output_text)  # listeners were told to forget the words of an earlier run
-        calls = [(each, call_of(each)) for each in items if each["type"].endswith("_call")]
+                show(response.output_text)  # listeners have discarded the text of the earlier run
+        calls = [(item, call_of(item)) for item in items if item["type"].endswith("_call")]
         # A text that nobody has seen joins the transcript only if the run accepts it.
         text = response.output_text if self._shown else ""
-        written.answered(text, [call for _, call in calls], answer_id=str(len(run.answers)) if run.top else "")
+        transcript.answered(text, [call for _, call in calls], answer_id=str(len(run.answers)) if run.top else "")
         run.answers.append((items, response.output_text))
         for item, (call_id, tool, arguments) in calls:
             run.show(Line("call", arguments, tool))
             if waits(item, items):
                 run.open[call_id] = tool
             else:
-                written.ended(call_id, item.get("status") or "completed")
+                transcript.ended(call_id, item.get("status") or "completed")
         return response
 
     async def get_response(self, **given: Any) -> agents.ModelResponse:
@@ -319,7 +341,8 @@ class _Model:
 
     async def stream_response(self, *arguments: Any, **settings: Any) -> AsyncIterator[Any]:
         names = ("system_instructions", "input", "model_settings", "tools", "output_schema", "handoffs", "tracing")
-        given, events = dict(zip(names, arguments, strict=False)) | settings, list[Any]()
+        given = dict(zip(names, arguments, strict=False)) | settings
+        events = list[Any]()
         response = await self._step(partial(self._streaming, given, events), given)
         for event in events or events_of(response):
             yield event
@@ -348,44 +371,46 @@ def _has_hooks(agent: agents.Agent[Any], config: agents.RunConfig) -> bool:
 
 @dataclass(frozen=True)
 class Outcome:
-    """The recorded end of a tool call, where there is more to it than its output."""
+    """The recorded result of a tool call that failed or changed the context."""
 
     output: bytes
     failed: bool
     changes: dict[str, bytes]
-    """To the context. A call that has its end is not made again, so they are made from here."""
+    """The tool's changes to the context, which a replay applies instead of calling the tool."""
 
 
 def _output_of(outcome: Any) -> Any:
     if outcome.keys() != {"output", "failed", "changes"}:
-        raise ValueError("it is no Outcome")
+        raise ValueError("the result is not an Outcome")
     return without_type(msgspec.msgpack.decode(outcome["output"]))
 
 
 async def _tool_step(
     run: Run, tool: Any, call_id: str, arguments: str, context: Any, invoke: Any, *, in_thread: bool = False
 ) -> tuple[Any, bool]:
-    """`invoke` gives what this does: the output, and whether it stands for an error."""
+    """Run `invoke` as a tool step. Both return the output, and whether it represents an error."""
     made = False
 
     async def recorded() -> Any:
         nonlocal made
-        made, watch = True, Changes(context)
+        made = True
+        watch = Changes(context)
         with setting(RUN, Run(run.rules, around="step")):
             output, failed = await invoke()
-        # The model gets `str` of an output, so nothing is lost to it.
-        output, changes = output if packed(output) else str(output), watch.found()
+        # The model receives `str(output)` anyway, so this fallback loses nothing.
+        output = output if packed(output) else str(output)
+        changes = watch.found()
         return Outcome(packed(output) or b"", failed, changes) if changes or failed else output
 
     rule = run.rules.of(tool.name, getattr(tool, "__wrapped__", None), hints=getattr(tool, "mcp_annotations", None))
     in_thread = in_thread or is_plain(getattr(tool, "__wrapped__", None))
     unknown = Outcome(packed(UNKNOWN) or b"", failed=True, changes={})
     with adapters.calling(call_id, tool.name, arguments) as call:
-        end = await adapters.tool_step(
+        outcome = await adapters.tool_step(
             tool.name, call_id, arguments, recorded, cut_off=rule, unknown=unknown, rules=run.rules, in_thread=in_thread
         )
-    output, failed = (unpacked(end.output), end.failed) if isinstance(end, Outcome) else (end, False)
-    Changes.apply(end.changes if isinstance(end, Outcome) and not made else {}, context)
+    output, failed = (unpacked(outcome.output), outcome.failed) if isinstance(outcome, Outcome) else (outcome, False)
+    Changes.apply(outcome.changes if isinstance(outcome, Outcome) and not made else {}, context)
     if not getattr(tool, "tool_output_guardrails", None):
         call.result = str(output)  # until the runner has made its item
     return output, failed
@@ -404,13 +429,12 @@ async def _function(original: Any, *positional: Any, **keywords: Any) -> Any:
         try:
             return (result := await invoke()).output, result.is_sdk_generated_error
         except asyncio.CancelledError as error:
-            # That of a tool with steps has most likely come from one of these.
+            # If the tool has run steps, the cancellation most likely came from one of them.
             own = not (ctx.calls or ctx.cancelled or cast("Any", asyncio.current_task()).cancelling())
-            if (
-                not own
-                or (text := await pinned.format_failure(function_tool=function_tool, context=context, error=error))
-                is None
-            ):
+            if not own:
+                raise
+            text = await pinned.format_failure(function_tool=function_tool, context=context, error=error)
+            if text is None:
                 raise
             return text, True
 
@@ -418,17 +442,18 @@ async def _function(original: Any, *positional: Any, **keywords: Any) -> Any:
     if not pinned.is_agent_tool(function_tool):
         output, failed = await _tool_step(run, function_tool, call_id, arguments, context.context, pair)
         return pinned.InvocationResult(output=output, is_sdk_generated_error=failed)
-    # No step: it returns early for an approval, and is then called again. Its own requests and calls are steps.
+    # An agent tool is not a step, since it returns early for an approval and is called again. Its own calls are steps.
     inside = setting(RUN, Run(run.rules, around="agent"))
     with adapters.calling(call_id, function_tool.name, arguments) as call, current().lane(call_id), inside:
-        call.begun, result = False, await invoke()
+        result = await invoke()
+        call.begun = False
     if result.output is not None and not function_tool.tool_output_guardrails:
         call.result = str(result.output)
     return result
 
 
 async def _cancelled(original: Any, *positional: Any, **given: Any) -> Any:
-    """The runner gives a tool's cancellation to the model. One that leaves a step is Cleancut's own, and ends the run."""
+    """Keep the runner from reporting a cancellation to the model. One that escapes a step must end the run."""
     return None if RUN.get() else await original(*positional, **given)
 
 
@@ -442,8 +467,11 @@ async def _native(field: str, original: Any, *, call: Any, **rest: Any) -> Any:
     async def step(function: Any, *given: Any) -> Any:
         async def invoke() -> tuple[Any, bool]:
             try:
-                made = function(*given) if inspect.iscoroutinefunction(function) else await asyncio.to_thread(function, *given)  # fmt: skip
-                return await made if inspect.isawaitable(made) else made, False
+                if inspect.iscoroutinefunction(function):
+                    result = function(*given)
+                else:
+                    result = await asyncio.to_thread(function, *given)
+                return await result if inspect.isawaitable(result) else result, False
             except Exception as error:
                 if isinstance(tool, agents.LocalShellTool):
                     raise  # it ends the run
@@ -457,7 +485,8 @@ async def _native(field: str, original: Any, *, call: Any, **rest: Any) -> Any:
         return output
 
     if isinstance(tool, agents.ApplyPatchTool):
-        editor, names = tool.editor, ("create_file", "update_file", "delete_file")
+        editor = tool.editor
+        names = ("create_file", "update_file", "delete_file")
         tool.editor = SimpleNamespace(**{name: partial(step, getattr(editor, name, None)) for name in names})
     elif function := getattr(tool, name := "on_invoke_tool" if isinstance(tool, agents.CustomTool) else "executor"):
         setattr(tool, name, partial(step, function))
@@ -466,9 +495,9 @@ async def _native(field: str, original: Any, *, call: Any, **rest: Any) -> Any:
 
 
 def _cloned(original: Any, items: Any, *positional: Any, **keywords: Any) -> Any:
-    """Each run begins with a deep copy of its input. With `copy.deepcopy`, that is a third of a turn in a long conversation."""
+    """Copy a run's input with `marshal`. The SDK's `copy.deepcopy` takes a third of a turn in a long conversation."""
     if RUN.get() is not None and not positional and not keywords:
-        with suppress(ValueError):  # an item is no plain data
+        with suppress(ValueError):  # an item is not plain data
             return marshal.loads(marshal.dumps(items))  # noqa: S302 - made in this line
     return original(items, *positional, **keywords)
 

@@ -1,4 +1,4 @@
-"""Agents of pydantic-ai, unchanged: `kind` hosts one for each conversation, and `Cleancut` runs one in your own handler."""
+"""The pydantic-ai adapter. `kind` hosts an agent as conversations, and `Cleancut` runs one in your own handler."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The capability that gives a run its steps, its questions and its transcript. Runs inside such a run get it, too."""
+"""The pydantic-ai capability that records a run as steps and keeps its transcript. Nested runs inherit it."""
 
 # ruff: noqa: ANN401 - the dependencies, outputs and tool results of any agent
 
@@ -61,7 +61,7 @@ from participant import Rejected, current
 
 
 class _WithToolsets(WrapperAgent[Any, Any]):
-    """An agent as the base of `Cleancut` is to see it."""
+    """Presents an agent with a chosen set of toolsets to the base class of `Cleancut`."""
 
     def __init__(self, agent: AbstractAgent[Any, Any], *toolsets: AbstractToolset[Any]) -> None:
         super().__init__(agent)
@@ -73,17 +73,17 @@ class _WithToolsets(WrapperAgent[Any, Any]):
 
     @property
     def model(self) -> Any:
-        return self.wrapped.model or "that of the run"  # The base wants one, and does not look at a name.
+        return self.wrapped.model or "that of the run"  # The base class requires a model, but never resolves a name.
 
 
 class Cleancut(pinned.InProcessDurability):
-    """A capability that makes an agent's model requests and tool calls steps, and its approvals questions.
+    """A capability that records an agent's model requests and tool calls as steps, and asks its approvals as questions.
 
-    Give it to the agent or to one run, as ``capabilities=[Cleancut()]``. Outside of turns it does nothing.
+    Pass it to the agent or to one run as ``capabilities=[Cleancut()]``. It does nothing outside a turn.
 
     Args:
-        cut_off: What happens to a tool call that a crash has cut off: one `CutOff`, or one for each tool's name.
-        stream: Whether the turn streams the model's words, and a `Line` for each tool call and its result.
+        cut_off: What happens to a tool call that a crash interrupts: one `CutOff`, or one per tool name.
+        stream: Whether the turn streams the model's text, and a `Line` for each tool call and its result.
     """
 
     engine_spec = DurabilityEngineSpec(
@@ -91,13 +91,15 @@ class Cleancut(pinned.InProcessDurability):
         durable_unit_noun="step",
         durable_container_noun="turn",
         codec=JSON_CODEC,
-        # A recorded list of tools would be written in each round, and would not fit the tools after a deploy.
+        # A recorded tool list would be written for every request, and would be outdated after a deploy.
         journal_discovery=False,
     )
 
     def __init__(self, *, cut_off: CutOff | Mapping[str, CutOff] | None = None, stream: bool = True) -> None:
         super().__init__()
-        self._rules, self._streams, self._asks = ToolRules(cut_off), stream, True
+        self._rules = ToolRules(cut_off)
+        self._streams = stream
+        self._asks = True
 
     @property
     def in_durable_context(self) -> bool:
@@ -112,15 +114,15 @@ class Cleancut(pinned.InProcessDurability):
         return request.show if self._streams and (request := REQUEST.get()) else None
 
     def get_durable_operation_backend(self) -> Any:
-        """What takes the steps."""
+        """Return the backend that runs operations as steps."""
         return Steps()
 
     def get_default_run_id(self) -> str | None:
-        """The same in each run of the turn."""
+        """Return a run id that is stable across replays."""
         return str(current().uuid()) if self.in_durable_context else None
 
     def get_default_conversation_id(self, run_id: str) -> str | None:
-        """The same in each run of the turn."""
+        """Return a conversation id that is stable across replays."""
         return conversation_id_from_run_id(run_id) if self.in_durable_context else None
 
     def for_agent(self, agent: AbstractAgent[Any, Any]) -> Any:
@@ -128,15 +130,16 @@ class Cleancut(pinned.InProcessDurability):
         return super().for_agent(_WithToolsets(agent))
 
     def get_wrapper_toolset(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any] | None:
-        """Make steps of the calls of all the run's toolsets.
+        """Wrap all of the run's toolsets, so that their calls become steps.
 
-        The base does so only for those that have an id and a class that it knows, and that the agent was made with.
+        The base class wraps only toolsets that have an id and a known class, and were passed to the agent itself.
         """
         if self.agent is None or not self.in_durable_context:
             return None
         if self.agent.toolsets:
             return super().get_wrapper_toolset(toolset)
-        of_run, ids = Cleancut(), set[str | None]({None})
+        run_capability = Cleancut()
+        ids = set[str | None]({None})
 
         def known(leaf: AbstractToolset[Any]) -> AbstractToolset[Any]:
             name = f"toolset-{len(ids)}" if leaf.id in ids else leaf.id
@@ -148,10 +151,12 @@ class Cleancut(pinned.InProcessDurability):
             return pinned.with_id(leaf, name)
 
         toolset = toolset.visit_and_replace(known)
-        return super(Cleancut, of_run).for_agent(_WithToolsets(self.agent, toolset)).get_wrapper_toolset(toolset)
+        return (
+            super(Cleancut, run_capability).for_agent(_WithToolsets(self.agent, toolset)).get_wrapper_toolset(toolset)
+        )
 
     async def wrap_run(self, ctx: RunContext[Any], *, handler: Any) -> Any:
-        """A run that a hook or an output function starts is no part of the conversation."""
+        """Set up a run. One that a hook or an output function starts is kept out of the conversation."""
         if not self.in_durable_context:
             return await handler()
         pinned.FRAMEWORK.warn_if_untested()
@@ -165,72 +170,75 @@ class Cleancut(pinned.InProcessDurability):
             return result
 
     async def before_node_run(self, ctx: RunContext[Any], *, node: Any) -> Any:
-        """Write each answer and each result into the transcript, as the program's hooks have left it."""
+        """Add each response and tool result to the transcript, after the user's hooks have modified it."""
         if (run := RUN.get()) and (message := getattr(node, "model_response", None) or getattr(node, "request", None)):
             run.shown = None
             self._note(message)
         return await super().before_node_run(ctx, node=node)
 
     def _note(self, message: messages.ModelMessage) -> None:
-        written = current_transcript()
-        calls = [(p.tool_call_id, p.tool_name, p.args_as_json_str()) for p in message.parts if isinstance(p, messages.BaseToolCallPart)]  # fmt: skip
+        transcript = current_transcript()
+        calls = [
+            (part.tool_call_id, part.tool_name, part.args_as_json_str())
+            for part in message.parts
+            if isinstance(part, messages.BaseToolCallPart)
+        ]
         lines = [Line("call", arguments, tool) for _, tool, arguments in calls]
         if isinstance(message, messages.ModelResponse):
-            written.answered(message.text or "", calls)
+            transcript.answered(message.text or "", calls)
         for part in message.parts:
             if isinstance(part, messages.BaseToolReturnPart | messages.RetryPromptPart) and part.tool_name:
                 text = (
                     part.model_response() if isinstance(part, messages.RetryPromptPart) else part.model_response_str()
                 )
-                written.ended(part.tool_call_id, text, part.tool_name)
+                transcript.ended(part.tool_call_id, text, part.tool_name)
                 lines.append(Line("result", text, part.tool_name))
         for line in lines if self._streams else ():
             current().stream(line)
 
     async def on_run_error(self, ctx: RunContext[Any], *, error: BaseException) -> Any:
-        """A handler of your own has no edge that judges a model's refusal, so that error is a `Rejected`, too."""
+        """Make a model's refusal also a `Rejected`, since a custom handler does not call `verdict`."""
         is_of_model = isinstance(error, exceptions.ModelAPIError | exceptions.FallbackExceptionGroup)
-        if (
-            is_of_model
-            and self.in_durable_context
-            and not (SHARED.get() or rules_around())
-            and (told := refusal(error))
-        ):
+        in_custom_handler = is_of_model and self.in_durable_context and not (SHARED.get() or rules_around())
+        rejection = refusal(error) if in_custom_handler else None
+        if rejection:
             cls = _also_rejected(cast("Any", type(error)))
-            both = cls.__new__(cls, *error.args)
-            vars(both).update(vars(error) | vars(told))
-            raise both from error.__cause__
+            combined = cls.__new__(cls, *error.args)
+            vars(combined).update(vars(error) | vars(rejection))
+            raise combined from error.__cause__
         raise error
 
     async def wrap_tool_execute(self, ctx: RunContext[Any], *, call: ToolCallPart, **rest: Any) -> Any:
-        """Keep the call for its step, and its end for the transcript."""
+        """Make the call available to its step, and add its result to the transcript."""
         with (
             setting(CALL, (call, rest["tool_def"], self._rules)),
-            calling(call.tool_call_id, call.tool_name, call.args_as_json_str()) as made,
+            calling(call.tool_call_id, call.tool_name, call.args_as_json_str()) as entry,
         ):
             try:
                 result = await super().wrap_tool_execute(ctx, call=call, **rest)
             except exceptions.ApprovalRequired:
-                made.begun = False
+                entry.begun = False
                 raise
         if self.in_durable_context:
             returned = result.return_value if isinstance(result, messages.ToolReturn) else result
-            made.result = ToolReturnPart(call.tool_name, returned).model_response_str()
+            entry.result = ToolReturnPart(call.tool_name, returned).model_response_str()
             count_for_tools(ctx, RunUsage(tool_calls=1))
         return result
 
     async def handle_deferred_tool_calls(
         self, ctx: RunContext[Any], *, requests: DeferredToolRequests
     ) -> DeferredToolResults | None:
-        """Ask people for the approvals and the results of external tools that the agent's own handlers have left open."""
+        """Ask for the approvals and external tool results that the agent's own handlers have not provided."""
         if in_turn() is None or not self._asks:
             return None
         results = DeferredToolResults()
 
         async def approve(call: ToolCallPart) -> None:
             reason = JSON_CODEC.dump(Any, requests.metadata.get(call.tool_call_id))
-            said = await approval(call.tool_name, place(ctx, call), call.args_as_dict(), reason=reason)
-            results.approvals[call.tool_call_id] = said.approved or (ToolDenied(said.reason) if said.reason else False)
+            decision = await approval(call.tool_name, place(ctx, call), call.args_as_dict(), reason=reason)
+            results.approvals[call.tool_call_id] = decision.approved or (
+                ToolDenied(decision.reason) if decision.reason else False
+            )
 
         async def fetch(call: ToolCallPart) -> None:
             question = {"tool": call.tool_name, "arguments": call.args_as_dict(), "wants": "result"}
@@ -262,43 +270,44 @@ def _also_rejected(cls: type) -> Any:
 def outputs_of(output: Any) -> list[Any]:
     """The members of an ``output_type``."""
     inner = getattr(output, "outputs", output) if isinstance(output, NativeOutput | PromptedOutput) else output
-    members = (
-        inner
-        if isinstance(inner, list | tuple)
-        else get_args(inner)
-        if get_origin(inner) in {Union, UnionType}
-        else None
-    )
-    return [inner] if members is None else [each for member in members for each in outputs_of(member)]
+    if isinstance(inner, list | tuple):
+        members = inner
+    elif get_origin(inner) in {Union, UnionType}:
+        members = get_args(inner)
+    else:
+        return [inner]
+    return [leaf for member in members for leaf in outputs_of(member)]
 
 
-async def _prepare_inner_run(original: Any, agent: Agent[Any, Any], *prompt: Any, **given: Any) -> Any:
-    """A run inside a tool of any adapter, or inside a run with `Cleancut`, is made of steps, too."""
-    outer, others = RUN.get(), [*(given.get("capabilities") or ())]
-    if (rules := outer.rules if outer and in_turn() else rules_around()) is not None and not any(
-        map(_is_durable, (agent.root_capability, *others))
-    ):
+async def _prepare_inner_run(original: Any, agent: Agent[Any, Any], *prompt: Any, **options: Any) -> Any:
+    """Add the capability to a run that is nested in any adapter's tool, or in a run that has `Cleancut`."""
+    outer = RUN.get()
+    others = [*(options.get("capabilities") or ())]
+    rules = outer.rules if outer and in_turn() else rules_around()
+    if rules is not None and not any(map(_is_durable, (agent.root_capability, *others))):
         ours = Cleancut(stream=False)
-        # A program that takes the open calls as the run's output decides on them itself.
-        ours._rules, ours._asks = rules, DeferredToolRequests not in outputs_of(given.get("output_type") or agent.output_type)  # noqa: SLF001  # fmt: skip
-        given["capabilities"] = [*others, ours]
-        if outer and not given.get("run_id"):  # A UUID would depend on the task that pydantic-ai has started this in.
-            given["run_id"] = f"{outer.ctx.run_id}/{next(outer.inner_runs)}"
-    if rules is not None and not given.get("run_id"):
-        past = given.get("message_history") or ()
-        main = [*prompt, given.get("user_prompt"), past[-1:]]
-        told = [given.get("instructions"), *pinned.prompts_of(agent)]
-        also = agent.name, past, given.get("deps")
-        subject = given.get("instructions"), given.get("deps"), agent.name, past
-        definition = [agent, given.get("toolsets")]
-        given["run_id"] = (
-            await Naming("run").name(main, *also, subject=subject, settings=told, agent=definition) or None
+        ours._rules = rules  # noqa: SLF001
+        # A program that accepts deferred calls as the run's output handles them itself.
+        outputs = outputs_of(options.get("output_type") or agent.output_type)
+        ours._asks = DeferredToolRequests not in outputs  # noqa: SLF001
+        options["capabilities"] = [*others, ours]
+        if outer and not options.get("run_id"):  # A UUID would depend on the task that pydantic-ai has started this in.
+            options["run_id"] = f"{outer.ctx.run_id}/{next(outer.inner_runs)}"
+    if rules is not None and not options.get("run_id"):
+        history = options.get("message_history") or ()
+        main = [*prompt, options.get("user_prompt"), history[-1:]]
+        instructions = [options.get("instructions"), *pinned.prompts_of(agent)]
+        also = agent.name, history, options.get("deps")
+        subject = options.get("instructions"), options.get("deps"), agent.name, history
+        definition = [agent, options.get("toolsets")]
+        options["run_id"] = (
+            await Naming("run").name(main, *also, subject=subject, settings=instructions, agent=definition) or None
         )
-    return await original(agent, *prompt, **given)
+    return await original(agent, *prompt, **options)
 
 
 async def _run(original: Any, *given: Any, **named: Any) -> Any:
-    """No capability sees each result, since one around it may make a result of an error."""
+    """Report the end of a run. A capability cannot, since an outer one may turn an error into a result."""
     result = await original(*given, **named)
     await run_has_ended()
     return result

@@ -1,4 +1,4 @@
-"""A kind of conversations with an agent of pydantic-ai, and the memory of its model."""
+"""Hosts a pydantic-ai agent as conversation agents, which store the model's message history as their state."""
 
 # ruff: noqa: ANN401 - the dependencies and outputs of any agent
 
@@ -30,7 +30,7 @@ from participant.state.workspace import Folder, as_field
 
 _OURS: Final = {"user_prompt", "message_history", "conversation", "deferred_tool_results", "run_id"}
 _LASTING: Final = (ai.UnexpectedModelBehavior, ai.UsageLimitExceeded, ai.exceptions.RunCancelled, ai.UserError)
-"""They rest on recorded answers, so a further attempt would end the same way."""
+"""Errors that depend only on recorded responses, so a retry would raise them again."""
 _URLS: Final[dict[str, Any]] = {"image": ai.ImageUrl, "audio": ai.AudioUrl, "video": ai.VideoUrl}
 
 
@@ -49,26 +49,33 @@ def _content(part: str | Attachment, model: object) -> Any:
 
 
 def _closed(so_far: list[ai.ModelMessage], past: list[ai.ModelMessage], answers: list[Answer]) -> list[ai.ModelMessage]:
-    """The messages of a run that has not come to its end, in line with its closed transcript."""
-    kept, given = [*(so_far or past)], [each for each in answers if not each.shown_only]
-    accepted = [(each.text, [call.id for call in each.calls]) for each in given[-1:]]
+    """Return the messages of an unfinished run, completed from its closed transcript so that each call has a result."""
+    kept = [*(so_far or past)]
+    responses = [answer for answer in answers if not answer.shown_only]
+    accepted = [(answer.text, [call.id for call in answer.calls]) for answer in responses[-1:]]
     if kept and (last := kept[-1]).kind == "response" and kept[-1:] != past[-1:]:
         ids = [part.tool_call_id for part in last.parts if isinstance(part, ai.messages.BaseToolCallPart)]
-        if [(last.text or "", ids)] != accepted:  # The run has not taken this answer, as at a limit of tokens.
+        if [(last.text or "", ids)] != accepted:  # The run rejected this response, for example at a token limit.
             kept.pop()
-    at = max((at for at, each in enumerate(kept) if each.kind == "response"), default=0)
-    if given and (calls := getattr(kept[at], "tool_calls", ())):
-        ends = {call.id: call for call in given[-1].calls}
-        returned = (part for each in kept[at + 1 :] for part in each.parts if isinstance(part, ai.ToolReturnPart))
+    last_response = max((index for index, message in enumerate(kept) if message.kind == "response"), default=0)
+    if responses and (calls := getattr(kept[last_response], "tool_calls", ())):
+        outcomes = {call.id: call for call in responses[-1].calls}
+        returned = (
+            part
+            for message in kept[last_response + 1 :]
+            for part in message.parts
+            if isinstance(part, ai.ToolReturnPart)
+        )
         own = {part.tool_call_id: part for part in returned if part.outcome != "interrupted" and not part.files}
         results = []
         for call in calls:
-            end, part = ends.get(call.tool_call_id), own.get(call.tool_call_id)
-            if part is None or end is None or end.reworded:
-                part = ai.ToolReturnPart(call.tool_name, end.result if end else NOT_MADE, call.tool_call_id)
+            outcome = outcomes.get(call.tool_call_id)
+            part = own.get(call.tool_call_id)
+            if part is None or outcome is None or outcome.reworded:
+                part = ai.ToolReturnPart(call.tool_name, outcome.result if outcome else NOT_MADE, call.tool_call_id)
             results.append(part)
-        kept[at + 1 :] = [ai.ModelRequest(results)]
-    return [*kept, *(ai.ModelResponse([ai.TextPart(each.text)]) for each in answers if each.shown_only and kept)]
+        kept[last_response + 1 :] = [ai.ModelRequest(results)]
+    return [*kept, *(ai.ModelResponse([ai.TextPart(answer.text)]) for answer in answers if answer.shown_only and kept)]
 
 
 def kind(
@@ -84,32 +91,32 @@ def kind(
     undo: int = 0,
     **run: Any,
 ) -> type[Agent]:
-    """Make a class for ``Participant(hosts=[...])``, with one agent for each conversation. It takes `Say` and `History`.
+    """Return an agent class for ``Participant(hosts=[...])``. Each agent is a conversation with `Say` and `History`.
 
     Args:
-        name: Of the kind: ``"desk"`` gives the agents ``desk/ann``, ``desk/bob`` and so on.
-        agent: It is not changed. If it has the capability `Cleancut`, give that `cut_off` and `stream`.
-        deps: The dependencies of all conversations. Or a function, ``async`` or not, that makes them from each turn's
-            `Context`: what tools change in these is kept for that conversation.
+        name: The kind's name: ``"desk"`` gives the agents ``desk/ann``, ``desk/bob`` and so on.
+        agent: The agent, which is not modified. If it has the `Cleancut` capability, set `cut_off` and `stream` there.
+        deps: Dependencies shared by all conversations, or a sync or async function that builds them from each turn's
+            `Context`. With a function, the changes that tools make are saved for that conversation.
         configure: A function, ``async`` or not, of the turn's `Context` and the settings of a `SayWith`. It returns
             arguments of ``agent.run`` for that message, such as ``deps`` and ``model``.
         cut_off: As for `Cleancut`.
         stream: As for `Cleancut`.
-        history: As for `Agent`: False, or a function that takes the secrets out of a text.
-        workspace: A folder for each conversation, such as ``"./projects/{name}"``, whose content is its state. Tools
+        history: As for `Agent`: False, or a function that redacts secrets from a text.
+        workspace: A folder per conversation, such as ``"./projects/{name}"``, whose content is saved as state. Tools
             find it with `cleancut.current_workspace`. It may also be a `cleancut.workspace`.
-        undo: Each conversation can go back behind so many of its last messages, to edit one or to answer it again.
-        run: More arguments of ``agent.run``, such as ``usage_limits``.
+        undo: How many of its latest messages a conversation can undo, to edit one or to regenerate its reply.
+        run: Further arguments of ``agent.run``, such as ``usage_limits``.
 
     Raises:
-        TypeError: `agent` is no agent of pydantic-ai, or an argument cannot be given to it.
+        TypeError: `agent` is not a pydantic-ai agent, or an argument is not supported.
     """
     FRAMEWORK.check()
     if not isinstance(agent, AbstractAgent):
         raise TypeError(f"kind {name}: give it an Agent of pydantic_ai, not {type(agent).__name__}")
     allowed = inspect.signature(agent.run).parameters.keys() - _OURS
-    if strangers := run.keys() - allowed:
-        raise TypeError(f"kind {name}: {min(strangers)}= is no argument of agent.run that a kind can pass on")
+    if unknown := run.keys() - allowed:
+        raise TypeError(f"kind {name}: {min(unknown)}= is no argument of agent.run that a kind can pass on")
     settings: dict[str, Any] = {
         key: given for key, given in (("cut_off", cut_off), ("stream", stream)) if given is not None
     }
@@ -124,11 +131,11 @@ def kind(
         if workspace is not None:
             files = as_field(workspace)
         messages = value(list[str], default=[])
-        """What the model gets, as pydantic-ai writes it. A history processor may have shortened it."""
+        """The model's messages as pydantic-ai's JSON. A history processor may have shortened the list."""
         changed = keyed(str, bytes)
         """What tools have changed in the conversation's own ``deps``."""
         _memory: Memory | None = None
-        """The same as objects, from one turn to the next."""
+        """A cache of the decoded `messages`, kept between turns."""
 
         def __cleancut_program__(self) -> tuple[object, ...]:
             return type(self), *program_of(agent)
@@ -144,20 +151,23 @@ def kind(
             options["capabilities"] = [*(options.get("capabilities") or ()), *durability]
             model = options.get("model") or agent.model
             if "deps" in options:
-                made = options.pop("deps")
+                run_deps = options.pop("deps")
             else:
-                made = deps(ctx) if inspect.isroutine(deps) or isinstance(deps, partial) else deps
-            made = await made if inspect.iscoroutine(made) else made
-            private = None if made is deps else made
+                run_deps = deps(ctx) if inspect.isroutine(deps) or isinstance(deps, partial) else deps
+            run_deps = await run_deps if inspect.iscoroutine(run_deps) else run_deps
+            private = None if run_deps is deps else run_deps
             Changes.apply(dict(self.changed.items()), private)
-            # A run that fails may have changed the objects, so they are put back only with their texts.
-            watch, memory, self._memory = Changes(private, "deps"), self._memory, None
+            watch = Changes(private, "deps")
+            # A failed run may have mutated the cached messages, so only `keep` restores the cache.
+            memory = self._memory
+            self._memory = None
             memory = memory if memory and memory.texts == self.messages else Memory(self.messages)
             past = [*memory.messages]
 
             def keep(messages: list[ai.ModelMessage]) -> None:
                 same = memory.become(messages)
-                self.messages[same:], self._memory = memory.texts[same:], memory
+                self.messages[same:] = memory.texts[same:]
+                self._memory = memory
                 self.changed.update(watch.found())
 
             async def remember(answers: list[Answer] | None) -> None:
@@ -168,17 +178,19 @@ def kind(
                 async with self.exchange(ctx, say, remember):
                     try:
                         prompt = [_content(part, model) for part in say.content] if say.parts else say.text
-                        result = await agent.run(prompt, message_history=past, deps=made, **options)
+                        result = await agent.run(prompt, message_history=past, deps=run_deps, **options)
                     except Exception as error:
-                        if (told := verdict(error, lasting=_LASTING)) is None or told is error:
+                        if (rejection := verdict(error, lasting=_LASTING)) is None or rejection is error:
                             raise
-                        raise told from error
+                        raise rejection from error
             keep(result.all_messages())
             return result.output
 
     # A caller that has imported this class finds the classes of typed outputs here.
     outputs = (
-        each for each in outputs_of(run.get("output_type") or agent.output_type) if each is not ai.DeferredToolRequests
+        output
+        for output in outputs_of(run.get("output_type") or agent.output_type)
+        if output is not ai.DeferredToolRequests
     )
     Talk.on_say.__annotations__["return"] = reduce(or_, map(_returned, outputs))
     return Talk

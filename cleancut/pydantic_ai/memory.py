@@ -9,33 +9,42 @@ from pydantic_ai import ModelMessage, ModelMessagesTypeAdapter
 
 
 def _holders(message: ModelMessage) -> list[Any]:
-    found: list[Any] = [vars(message)]
-    for holder in found:
+    """Return all lists and attribute dicts inside a message."""
+    containers: list[Any] = [vars(message)]
+    for holder in containers:
         parts = holder.values() if type(holder) is dict else holder
-        found.extend(inner for each in parts if type(inner := getattr(each, "__dict__", each)) in {dict, list})
-    return found
+        containers.extend(inner for part in parts if type(inner := getattr(part, "__dict__", part)) in {dict, list})
+    return containers
 
 
 class Memory:
-    """For each message: its text, its object, its lists and dicts, and shallow copies of these, which show a change in place."""
+    """For each message: its JSON, its object, its containers, and shallow copies of those to detect mutation."""
 
     def __init__(self, texts: list[str]) -> None:
-        # pydantic-ai goes through all messages many times in a run. That is a tenth slower if the copies lie between them.
-        self.texts, self.messages = [*texts], [ModelMessagesTypeAdapter.validate_json(each)[0] for each in texts]
+        # Decode before copying. pydantic-ai scans all messages often, which is 10% slower if copies separate them.
+        self.texts = [*texts]
+        self.messages = [ModelMessagesTypeAdapter.validate_json(text)[0] for text in texts]
         self._now = [*map(_holders, self.messages)]
-        self._then = [[each.copy() for each in holders] for holders in self._now]
+        self._then = [[holder.copy() for holder in holders] for holders in self._now]
         self.columns: tuple[list[Any], ...] = self.texts, self.messages, self._now, self._then
 
     def become(self, messages: list[ModelMessage]) -> int:
-        """Hold these from now on, and say how many at the start are known to have stayed. New ones are read back, as after a restart."""
-        same, known = len(self.messages), {}
+        """Cache these messages, and return the length of the prefix that is known to be unchanged.
+
+        New messages are encoded and decoded again, so that they are the same as after a restart.
+        """
+        same = len(self.messages)
+        known = {}
         if len(messages) < same or not all(map(is_, messages, self.messages)) or self._now != self._then:
-            same, known = 0, {id(row[1]): row for row in zip(*self.columns, strict=True) if row[2] == row[3]}
+            same = 0
+            known = {id(row[1]): row for row in zip(*self.columns, strict=True) if row[2] == row[3]}
         texts = [
-            ModelMessagesTypeAdapter.dump_json([each]).decode() for each in messages[same:] if id(each) not in known
+            ModelMessagesTypeAdapter.dump_json([message]).decode()
+            for message in messages[same:]
+            if id(message) not in known
         ]
         new = zip(*Memory(texts).columns, strict=True)
-        rows = [known.get(id(each)) or next(new) for each in messages[same:]]
-        for at, column in enumerate(self.columns):
-            column[same:] = [row[at] for row in rows]
+        rows = [known.get(id(message)) or next(new) for message in messages[same:]]
+        for index, column in enumerate(self.columns):
+            column[same:] = [row[index] for row in rows]
         return same

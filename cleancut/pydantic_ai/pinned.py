@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from pydantic_ai.models import Model
 
 UNNAMED: Final = "-at-"
-"""In the id of a capability that had none, between its class and what differs from process to process."""
+"""Separates the class name from the process-specific suffix in a generated capability id."""
 _RESPONSE_READERS: Final = frozenset(
     {"_process_response", "_validate_completion", "_process_thinking", "_process_provider_details"}
 )

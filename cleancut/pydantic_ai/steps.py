@@ -1,4 +1,4 @@
-"""Runs pydantic-ai's durable operations as steps: requests to models, tool calls, and those of capabilities."""
+"""Runs pydantic-ai's durable operations as steps: model requests, tool calls, and the operations of capabilities."""
 
 # ruff: noqa: ANN401 - the dependencies and tool results of any agent
 
@@ -62,22 +62,22 @@ class Run:
     streams: bool
     inner_runs: Iterator[int] = field(default_factory=count)
     shown: Shown | None = None
-    """The words of an answer that the run has not accepted yet."""
+    """The streamed text of a response that the run has not accepted yet."""
 
 
 RUN: Final[ContextVar[Run | None]] = ContextVar("run", default=None)
-"""None inside a step."""
+"""The current run, or None inside a step."""
 CALL: Final[ContextVar[tuple[ToolCallPart, ToolDefinition, ToolRules]]] = ContextVar("call")
-"""As the model has made it. Its validated arguments may have defaults that differ in each run, and its name a prefix."""
+"""The tool call as the model made it. Validation may add defaults that vary between runs, and names may be prefixed."""
 SHARED: Final[ContextVar[tuple[object, set[str]] | None]] = ContextVar("shared", default=None)
-"""Below a kind: the ``deps`` of all its conversations, and the tools that have been watched with them."""
+"""Inside a kind: the ``deps`` shared by its conversations, and the tools already checked for modifying them."""
 USED: Final[ContextVar[tuple[tuple[RunUsage, RunUsage], ...]]] = ContextVar("used", default=())
-"""For each tool call around this code: the usage of its run, and what runs inside the call have added to that."""
+"""For each enclosing tool call: its run's usage, and the amount that nested runs have added to it."""
 REQUEST: Final[ContextVar[_Request | None]] = ContextVar("request", default=None)
 
 
 def place(run: RunContext[Any], call: ToolCallPart) -> str:
-    """What tells a call from all others. Some models number theirs from 0."""
+    """Return a unique id for a tool call. Some models restart their call ids in each response."""
     return f"{run.run_id}:{run.run_step}:{call.tool_call_id}"
 
 
@@ -90,9 +90,9 @@ def count_for_tools(run: RunContext[Any], more: RunUsage) -> None:
 
 @dataclass
 class _Request:
-    """The run asks for a whole answer, as it does alone, so its fallbacks and retries act as they do alone.
+    """One model request. The run still asks for a complete response, so that its fallbacks and retries are unaffected.
 
-    Only the innermost models, which speak to a provider, are asked for a stream.
+    Only the innermost models, which call a provider, are switched to streaming.
     """
 
     run: Run
@@ -103,15 +103,15 @@ class _Request:
     def reach(self, model: Model) -> None:
         """Find the innermost models."""
         if isinstance(model, WrapperModel | FallbackModel):
-            for each in model.models if isinstance(model, FallbackModel) else [model.wrapped]:
-                self.reach(each)
+            for inner in model.models if isinstance(model, FallbackModel) else [model.wrapped]:
+                self.reach(inner)
         elif not self.streamed:
             self.models.append(model)
             classes = [cls for cls in type(model).__mro__ if "request" in vars(cls) and cls is not Model]
             _wrap_request(next((cls for cls in classes if "request_stream" in vars(cls)), classes[0]))
 
     async def show(self, _: object, events: AsyncIterable[Any]) -> None:
-        """Stream the words. An earlier answer of the same round was not accepted, so its words are taken back."""
+        """Stream the text, after retracting that of an earlier response that the run did not accept."""
         run = self.run
         if run.shown is not None:
             run.shown.take_back()
@@ -122,14 +122,15 @@ class _Request:
                 elif isinstance(event, messages.PartDeltaEvent) and isinstance(event.delta, messages.TextPartDelta):
                     run.shown(event.delta.content_delta)
 
-    async def ask(self, model: Model, whole: Callable[..., Any], given: tuple[Any, ...], named: Any) -> Any:
-        """Make the request. In a `FallbackModel` each model's is a step, so that a crash repeats only the last one."""
+    async def ask(self, model: Model, original: Callable[..., Any], given: tuple[Any, ...], named: Any) -> Any:
+        """Send the request. Each model of a `FallbackModel` gets its own step, so a crash repeats only the last."""
 
         async def answer() -> Any:
-            stream, streamer = None, getattr(model, "stream_function", model)
+            stream = None
+            streamer = getattr(model, "stream_function", model)
             with in_client(streamer):
                 if self.run.streams and pinned.overrides_response_reader(model):
-                    response = await whole(model, *given, **named)
+                    response = await original(model, *given, **named)
                     await self.show(None, _events_of(response))
                     return response
                 try:
@@ -140,7 +141,7 @@ class _Request:
                 except NotImplementedError:
                     if stream is not None:  # Otherwise it is a model that cannot stream.
                         raise
-                return await whole(model, *given, **named)
+                return await original(model, *given, **named)
 
         with setting(REQUEST, None):
             return await (answer() if len(self.models) == 1 else _answer_step(answer, about=next(self.tries)))
@@ -160,14 +161,14 @@ async def _answer_step(answer: Callable[[], Awaitable[ModelResponse]], **setting
 
 @functools.cache
 def _wrap_request(cls: Any) -> None:
-    """pydantic-ai has no hook below a model's wrappers, and copies of these would lose their state."""
-    whole = cls.request
+    """Patch a model class. pydantic-ai has no hook below model wrappers, and copying them would lose their state."""
+    original = cls.request
 
-    @functools.wraps(whole)
+    @functools.wraps(original)
     async def request(model: Model, *given: Any, **named: Any) -> Any:
-        if (asked := REQUEST.get()) is None or all(model is not each for each in asked.models):
-            return await whole(model, *given, **named)
-        return await asked.ask(model, whole, given, named)
+        if (active := REQUEST.get()) is None or all(model is not inner for inner in active.models):
+            return await original(model, *given, **named)
+        return await active.ask(model, original, given, named)
 
     cls.request = request
 
@@ -195,10 +196,12 @@ pinned.wrap_direct_model(_prepare_direct)
 
 
 def _asked(sent: Sequence[messages.ModelMessage]) -> str:
-    """What is new in a request. A file counts by its class."""
+    """Return the text of a request's last message. A file is shown as its class name."""
     contents = [getattr(part, "content", "") for last in sent[-1:] for part in last.parts]
-    pieces = (each for content in contents for each in (content if isinstance(content, list) else [content]))
-    return "\n".join(f"[{type(each).__name__}]" if hasattr(each, "vendor_metadata") else str(each) for each in pieces)
+    pieces = (piece for content in contents for piece in (content if isinstance(content, list) else [content]))
+    return "\n".join(
+        f"[{type(piece).__name__}]" if hasattr(piece, "vendor_metadata") else str(piece) for piece in pieces
+    )
 
 
 def _report(meter: Meter, answer: ModelResponse) -> ModelResponse:
@@ -208,9 +211,12 @@ def _report(meter: Meter, answer: ModelResponse) -> ModelResponse:
 
 
 async def _step(operation: Any, params: Any, *, config: object = None) -> Any:
-    what, run = operation.operation_id, RUN.get()
+    operation_id = operation.operation_id
+    run = RUN.get()
     ctx: RunContext[Any] = getattr(params, "ctx", None) or params.run_context
-    request = _Request(run, what.streaming) if run and isinstance(what, durable_exec.ModelRequestId) else None
+    request = (
+        _Request(run, operation_id.streaming) if run and isinstance(operation_id, durable_exec.ModelRequestId) else None
+    )
 
     async def body() -> Any:
         # A request that the program itself streams does not go through `_Request.ask`.
@@ -224,9 +230,8 @@ async def _step(operation: Any, params: Any, *, config: object = None) -> Any:
             measured as meter,
         ):
             result = await operation.handler(params)
-        if operation.config_role == "model" and isinstance(
-            answer := getattr(result, "response", result), ModelResponse
-        ):
+        answer = getattr(result, "response", result)
+        if operation.config_role == "model" and isinstance(answer, ModelResponse):
             _report(meter, answer)
         return operation.result_codec.dump(result)
 
@@ -235,15 +240,15 @@ async def _step(operation: Any, params: Any, *, config: object = None) -> Any:
             return await body()
 
     async def of_the_program() -> Any:
-        """It is repeated after a crash. That must not repeat the payments of an agent that it runs."""
+        """Run user code. A crash repeats it, so the agents that it runs must be recorded as steps."""
         with runs_in_steps(run.rules if run else rules_around() or ToolRules()), aside():
             return await body()
 
-    if isinstance(what, durable_exec.ToolsetCallToolId):
+    if isinstance(operation_id, durable_exec.ToolsetCallToolId):
         return operation.result_codec.load(await _tool(params, body))
-    # Neither the prompt nor the model's name says which step this is, so a deploy may change both.
-    name = "model" if operation.config_role == "model" else getattr(what, "operation", "check of arguments")
-    capability = re.sub(rf"{pinned.UNNAMED}\d{{9,}}$", "", getattr(what, "capability_id", ""))
+    # Neither the prompt nor the model's name identifies the step, so a deploy may change both.
+    name = "model" if operation.config_role == "model" else getattr(operation_id, "operation", "check of arguments")
+    capability = re.sub(rf"{pinned.UNNAMED}\d{{9,}}$", "", getattr(operation_id, "capability_id", ""))
     about = [ctx.run_id, ctx.run_step, ctx.tool_call_id, capability]
     work = of_a_model if operation.config_role == "model" else of_the_program
     with current().lane(repr(about)):  # pydantic-ai need not start the same tasks in each run.
@@ -257,7 +262,7 @@ async def _step(operation: Any, params: Any, *, config: object = None) -> Any:
     answer = getattr(result, "response", result)
     count_for_tools(ctx, RunUsage(requests=1) + answer.usage)
     if answer.state == "suspended":
-        request.run.shown = None  # the next request goes on with this answer
+        request.run.shown = None  # the next request continues this response
     return result
 
 
@@ -276,10 +281,12 @@ def _thread_for(function: object) -> Iterator[None]:
 
 
 async def _tool(params: Any, body: Callable[[], Awaitable[Any]]) -> Any:
-    """A tool may change its ``deps`` and the ``usage``. Where it does not run again, the recorded changes are made."""
-    (call, definition, rules), ctx, ran = CALL.get(), params.ctx, False
+    """Run a tool call as a step. On replay, apply its recorded changes to ``deps`` and ``usage``."""
+    call, definition, rules = CALL.get()
+    ctx = params.ctx
+    ran = False
     shared, watched = SHARED.get() or (None, set())
-    # One conversation must not put old values back into the deps of all. These may be large, so they are watched once.
+    # A replay must not write old values into shared deps. They may be large, so each tool is checked only once.
     own = None if ctx.deps is shared else ctx.deps
 
     async def recorded() -> Any:
@@ -292,12 +299,12 @@ async def _tool(params: Any, body: Callable[[], Awaitable[Any]]) -> Any:
             with setting(USED, (*USED.get(), (ctx.usage, added))), _thread_for(function):
                 result = await body()
         except Exception as error:
-            vars(error)["cleancut_changes"] = {} if own is None else watch.found()  # a hook may go on after it
+            vars(error)["cleancut_changes"] = {} if own is None else watch.found()  # a hook may recover from it
             raise
         if (changes := watch.found()) and own is None:
             warn_once(
-                f"tool {call.tool_name} has changed {', '.join(changes)} in the deps of all conversations, which are not "
-                "saved. To keep that for each conversation, give kind() a function: deps=lambda ctx: ..."
+                f"tool {call.tool_name} has changed {', '.join(changes)} in the deps of all conversations, which are "
+                "not saved. To keep that for each conversation, give kind() a function: deps=lambda ctx: ..."
             )
         used = {"usage_delta": _JSON.dump(RunUsage, added)} if added.requests else {}
         return [result | used, {} if own is None else changes]
@@ -307,7 +314,7 @@ async def _tool(params: Any, body: Callable[[], Awaitable[Any]]) -> Any:
     rule = rules.of(call.tool_name, function, harmless=pinned.is_marked_harmless(definition))
     unknown = [{"kind": "tool_return", "result": UNKNOWN}, {}]
     try:
-        end = await tool_step(
+        outcome = await tool_step(
             call.tool_name,
             place(ctx, call),
             call.args_as_dict(),
@@ -320,7 +327,7 @@ async def _tool(params: Any, body: Callable[[], Awaitable[Any]]) -> Any:
     except Exception as error:
         Changes.apply({} if ran else vars(error).get("cleancut_changes", {}), own)
         raise
-    match end:
+    match outcome:
         case [{"kind": str()} as result, dict(changes)]:
             Changes.apply({} if ran else changes, own)
             if not ran and "usage_delta" in result:
@@ -328,22 +335,22 @@ async def _tool(params: Any, body: Callable[[], Awaitable[Any]]) -> Any:
                 count_for_tools(ctx, added)
             return result
         case _:
-            return {"kind": "tool_return", "result": end}  # A person has settled the step, or it has a stand-in.
+            return {"kind": "tool_return", "result": outcome}  # An operator settled the step, or a test faked it.
 
 
-def _result_of(end: Any) -> Any:
-    match end:
+def _result_of(outcome: Any) -> Any:
+    match outcome:
         case [{"kind": str(kind)} as result, dict()]:
             return result["result"] if kind == "tool_return" else result
         case _:
-            raise ValueError("it is no end of a tool of pydantic-ai")
+            raise ValueError("the result is not from a pydantic-ai tool")
 
 
 show_results("tool ", _result_of)
 
 
 class Steps(durable_exec.DurableOperationBackend[Any]):
-    """What pydantic-ai wants of a durable engine."""
+    """Implements pydantic-ai's backend interface for durable engines."""
 
     def bind(self, operation: Any) -> Any:
         """The operation as a step."""
@@ -352,9 +359,9 @@ class Steps(durable_exec.DurableOperationBackend[Any]):
         return step
 
     def config_for_tool(self, operation: object, *, tool: object, tool_name: str) -> Any:
-        """No tool has one."""
+        """Return an empty config, since there are no per-tool options."""
         return {}
 
     def registrations(self) -> Sequence[Callable[..., object]]:
-        """A step needs none."""
+        """Return nothing, since steps need no registration."""
         return ()

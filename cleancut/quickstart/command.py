@@ -1,4 +1,4 @@
-"""The command: it chooses a framework, cleans up, and shows the books."""
+"""The ``cleancut quickstart`` command: chooses a framework, runs the demo, and prints what the shop and model saw."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from coordinator.cli.display.output import note, print_json, print_table, say
 from coordinator.cli.exits import Exit, Failure
 
 PACKAGES: Final = {"langgraph": "langgraph", "pydantic-ai": "pydantic-ai-slim", "openai-agents": "openai-agents"}
-"""Each framework by the name of its extra, with its distribution. A user's ``agents.py`` cannot pass for one of these."""
+"""The distribution of each framework. Checking distributions avoids mistaking a user's ``agents.py`` for the SDK."""
 _SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
@@ -27,25 +27,25 @@ _SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 @click.option(
     "--framework",
     type=click.Choice([*PACKAGES, "mixed", "plain"]),
-    help="What the agents are written in; mixed: each in another framework. Default: the first that is installed, or plain.",
+    help="The agents' framework; mixed uses a different one for each. Default: the first one installed, or plain.",
 )
 @click.option("--json", "as_json", is_flag=True, help="One JSON document on standard output, nothing else.")
 def quickstart(framework: str | None, *, as_json: bool) -> None:
-    """Kill an agent of a small team in the middle of a call, without Cleancut and with it, and compare the books.
+    """Kill one agent of a small team during a call, without and with Cleancut, and compare the results.
 
-    Three agents run in three processes, with a stand-in model and a shop on loopback. The model and the shop count what
-    reaches them. It needs no key and no network, and leaves no process and no file behind.
+    Three agents run in three processes, with a fake model and a shop on loopback, which count the requests that they
+    receive. It needs no API key or network, and leaves no processes or files behind.
     """
     chosen = framework or next(filter(_version, PACKAGES), "plain")
     team = dict(zip(PLANS, PACKAGES, strict=True)) if chosen == "mixed" else dict.fromkeys(PLANS, chosen)
-    names = [_named(each) for each in dict.fromkeys(team.values())]
-    tell = note if as_json else say
-    tell(f"A desk, a buyer and a courier run in three processes. They are written in {', '.join(names)}.")
-    tell(f'A customer says to the desk: "{ORDER}"')
+    names = [_named(name) for name in dict.fromkeys(team.values())]
+    report = note if as_json else say
+    report(f"A desk, a buyer and a courier run in three processes. They are written in {', '.join(names)}.")
+    report(f'A customer says to the desk: "{ORDER}"')
     # The team must not reach a real cluster that the shell points to.
     for name in [name for name in os.environ if name.startswith("CLEANCUT_") and name != "CLEANCUT_DEBUG"]:
         del os.environ[name]
-    without, with_it = asyncio.run(_tidily(team, tell))
+    without, with_it = asyncio.run(_tidily(team, report))
     if as_json:
         print_json({"frameworks": team, "without": vars(without), "with": vars(with_it)})
     else:
@@ -53,10 +53,10 @@ def quickstart(framework: str | None, *, as_json: bool) -> None:
     if with_it.made_twice():
         message = f"with Cleancut, something was done twice: {', '.join(with_it.made_twice())}"
         raise Failure(Exit.INCONSISTENT, message, "this is a bug in Cleancut: please report it", shown=as_json)
-    tell("")
-    tell(f"With Cleancut, only the request that was cut off was made again. Without it, the {VICTIM} began anew,")
-    tell("because that run has no checkpointer, and the shop takes no idempotency keys.")
-    tell("Next: `cleancut new my-team` writes a project to begin with.")
+    report("")
+    report(f"With Cleancut, only the interrupted request was repeated. Without it, the {VICTIM} started over,")
+    report("because that run has no checkpointer, and the shop takes no idempotency keys.")
+    report("Next: `cleancut new my-team` writes a project to begin with.")
 
 
 def _version(framework: str) -> str:
@@ -81,7 +81,7 @@ async def _tidily(team: dict[str, str], tell: Callable[[str], None]) -> tuple[Bo
     assert task is not None
 
     def end(number: int) -> None:
-        if not received:  # a second Ctrl-C must not stop the tidying up
+        if not received:  # a second Ctrl-C must not interrupt the cleanup
             received.append(number)
             task.cancel()
 
@@ -95,19 +95,19 @@ async def _tidily(team: dict[str, str], tell: Callable[[str], None]) -> tuple[Bo
 
 
 def _show(*books: Books) -> None:
-    def rows(count: Callable[[Books], dict[str, int]], words: str) -> list[list[object]]:
-        names = dict.fromkeys(name for each in books for name in count(each))
-        return [[words.format(name), *(count(each).get(name, 0) for each in books)] for name in names]
+    def rows(count: Callable[[Books], dict[str, int]], label: str) -> list[list[object]]:
+        names = dict.fromkeys(name for totals in books for name in count(totals))
+        return [[label.format(name), *(count(totals).get(name, 0) for totals in books)] for name in names]
 
     columns = ["THE BOOKS", "WITHOUT CLEANCUT", "WITH CLEANCUT"]
     say()
     print_table(
         columns,
         [
-            *rows(lambda each: each.shop, "shop: {}"),
-            ["shop: paid", *(f"{each.cents / 100:.2f}" for each in books)],
-            *rows(lambda each: each.answered, "model: answers to the {}"),
-            ["model: requests cut off", *(each.cut_off for each in books)],
+            *rows(lambda totals: totals.shop, "shop: {}"),
+            ["shop: paid", *(f"{totals.cents / 100:.2f}" for totals in books)],
+            *rows(lambda totals: totals.answered, "model: answers to the {}"),
+            ["model: requests cut off", *(totals.cut_off for totals in books)],
         ],
         numbers=columns[1:],
     )

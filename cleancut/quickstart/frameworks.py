@@ -1,6 +1,6 @@
 """The same agent in each framework: a model that calls tools until it has an answer.
 
-The extras bring no client for models, except that of the OpenAI Agents SDK. So the others ask the model with `complete`.
+Only the OpenAI Agents SDK installs a model client, so the other variants call the model through `complete`.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ class Built(NamedTuple):
     """An agent, and the two ways to run it."""
 
     answer: Callable[[str], Awaitable[str]]
-    """Without Cleancut."""
+    """Runs the agent without Cleancut."""
     kind: Callable[[], type[Agent]]
-    """With Cleancut."""
+    """Returns the agent class to host with Cleancut."""
 
 
 async def complete(name: str, messages: list[Message]) -> Message:
@@ -42,13 +42,15 @@ def _plain(name: str, tools: list[Tool]) -> Built:
         messages: list[Message] = [{"role": "user", "content": text}]
         while True:
             request = partial(complete, name, messages)
-            messages.append(said := await (model_step(request) if durable else request()))
-            if not said.get("tool_calls"):
-                return str(said["content"])
-            for call in said["tool_calls"]:
-                called, arguments = call["function"]["name"], json.loads(call["function"]["arguments"])
-                tool = next(each for each in tools if each.__name__ == called)
-                work, rule = partial(tool, **arguments), ToolRules().of(called, tool)
+            messages.append(response := await (model_step(request) if durable else request()))
+            if not response.get("tool_calls"):
+                return str(response["content"])
+            for call in response["tool_calls"]:
+                called = call["function"]["name"]
+                arguments = json.loads(call["function"]["arguments"])
+                tool = next(candidate for candidate in tools if candidate.__name__ == called)
+                work = partial(tool, **arguments)
+                rule = ToolRules().of(called, tool)
                 result = await (tool_step(called, call["id"], arguments, work, cut_off=rule) if durable else work())
                 messages.append({"role": "tool", "tool_call_id": call["id"], "content": result})
 
@@ -92,10 +94,10 @@ def _pydantic_ai(name: str, tools: list[Tool]) -> Built:
         roles = {"user-prompt": "user", "tool-return": "tool"}
         parts = [part for message in past for part in message.parts]
         messages = [{"role": roles.get(p.part_kind, "assistant"), "content": getattr(p, "content", "")} for p in parts]
-        said = await complete(name, messages)
-        functions = [call["function"] for call in said.get("tool_calls") or ()]
-        calls: list[Any] = [pydantic_ai.ToolCallPart(each["name"], each["arguments"]) for each in functions]
-        return pydantic_ai.ModelResponse(calls or [pydantic_ai.TextPart(said["content"])])
+        response = await complete(name, messages)
+        functions = [call["function"] for call in response.get("tool_calls") or ()]
+        calls: list[Any] = [pydantic_ai.ToolCallPart(function["name"], function["arguments"]) for function in functions]
+        return pydantic_ai.ModelResponse(calls or [pydantic_ai.TextPart(response["content"])])
 
     agent = pydantic_ai.Agent(FunctionModel(model), tools=tools)
 

@@ -1,4 +1,4 @@
-"""What one agent's process does, without Cleancut and with it."""
+"""The entry point of one agent's process in the quickstart demo, with or without Cleancut."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def _over_http(name: str) -> Tool:
 
 
 async def main(name: str, framework: str, folder: str) -> None:
-    """Work until the process is killed. `folder` is the cluster's; empty: there is no Cleancut."""
+    """Run until the process is killed. `folder` is the cluster's folder, or empty to run without Cleancut."""
     others = [as_tool(f"{other}/main") if folder else _over_http(other) for other in ("buyer", "courier")]
     agent = BUILDERS[framework](name, others if name == "desk" else [buy])
     if folder:

@@ -1,4 +1,4 @@
-"""The two runs of the team, each with its kill. The model and the shop live in this process, and know nothing of Cleancut."""
+"""Runs the demo team twice, killing one agent each time. The model and the shop run here, independent of Cleancut."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from simulations.processes.demo.cluster import LocalCluster
 from simulations.processes.demo.ports import free_ports
 
 _PATIENCE_SECONDS: Final = 180
-"""For each thing that is awaited. It only ends a run that hangs."""
+"""The timeout of each wait. It exists only to end a run that hangs."""
 _WAY_OUT: Final = "`--framework plain` needs no other package"
 _ENVIRONMENT: Final = {
     "PYTHONSAFEPATH": "1",  # no file of the current folder hides a package
@@ -45,7 +45,7 @@ class Books:
     """How often each thing was sold."""
     cents: int = 0
     answered: dict[str, int] = field(default_factory=dict)
-    """Whole answers of the model, for each agent."""
+    """The number of complete model responses, by agent."""
     cut_off: int = 0
     reply: str = ""
 
@@ -56,10 +56,10 @@ class Books:
 
 
 async def both(team: dict[str, str], folder: Path, tell: Callable[[str], None]) -> tuple[Books, Books]:
-    """The books without Cleancut and with it. `team` has each agent's framework.
+    """Return the totals without and with Cleancut. `team` maps each agent to its framework.
 
     Raises:
-        Failure: A process has ended by itself, or the team does not get on.
+        Failure: A process exited unexpectedly, or the team made no progress.
     """
     command = [sys.executable, "-m", "cleancut.quickstart.starter", *dict.fromkeys(team.values())]
     log = folder / "starter.log"
@@ -84,7 +84,7 @@ class _Run:
     books: Books = field(default_factory=Books)
 
     async def go(self, *, durable: bool) -> Books:
-        """Give the order, kill one agent, and start it again."""
+        """Send the customer's order, kill one agent, and restart it."""
         self.folder.mkdir()
         async with AsyncExitStack() as stack:
             model = stack.enter_context(StandInModel(script, hold=is_fatal))
@@ -134,16 +134,15 @@ class _Run:
     async def _sell(self, item: str) -> str:
         self.books.shop[item] = self.books.shop.get(item, 0) + 1
         self.books.cents += CENTS[item]
-        with suppress(
-            BrokenPipeError
-        ):  # as with `| head`. The run ends at its own next line, and not with a failed sale
+        # If stdout is closed, as with `| head`, the sale must succeed. The run then ends at its next output.
+        with suppress(BrokenPipeError):
             self.tell(f"  the shop charges {CENTS[item] / 100:5.2f} for {item}")
         return f"Paid for {item}."
 
-    async def _order(self, *order: object) -> dict[str, Any]:
-        """Returns the id and the exit code of each agent's process."""
+    async def _order(self, *command: object) -> dict[str, Any]:
+        """Send a command to the starter process. Returns the pid and exit code of each agent's process."""
         with suppress(ConnectionError):
-            await self.starter.write_line(json.dumps(order))
+            await self.starter.write_line(json.dumps(command))
         if not (line := await self.starter.read_line()):
             raise Failure(Exit.FAILED, f"the agents cannot be started: {self.starter.last_lines(1).strip()}", _WAY_OUT)
         return dict(json.loads(line))
@@ -155,7 +154,7 @@ class _Run:
                 if code is not None:
                     raise self._failure(f"the {name}'s process has ended with {code}", name)
             if time.monotonic() > end:
-                raise self._failure(f"{what} has not come in {_PATIENCE_SECONDS} s", *self.team)
+                raise self._failure(f"timed out after {_PATIENCE_SECONDS} s while waiting for {what}", *self.team)
             await asyncio.sleep(0.03)
 
     def _log(self, name: str) -> Path:
@@ -165,6 +164,6 @@ class _Run:
         return self._log(name).read_text(errors="replace") if self._log(name).exists() else ""
 
     def _failure(self, what: str, *names: str) -> Failure:
-        """The logs are removed with the folder, so their ends go into the message."""
+        """Build an error that includes the last log lines, since the logs are deleted with the folder."""
         ends = [f"{name}: {line}" for name in names for line in self._read(name).splitlines()[-3:]]
         return Failure(Exit.FAILED, "\n".join([what, *ends]), _WAY_OUT)

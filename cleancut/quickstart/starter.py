@@ -1,7 +1,7 @@
 """Starts and kills the agents' processes. A framework takes seconds to import, so one process imports it and forks.
 
-That process is ``python -m cleancut.quickstart.starter FRAMEWORK...``, and takes one order in each line of its input.
-It has no threads, unlike the command, and it ends the agents when it is ended or the command has gone.
+That process is ``python -m cleancut.quickstart.starter FRAMEWORK...``, and reads one JSON command per input line.
+Unlike its parent it has no threads, so it can fork safely. It kills the agents on SIGTERM, or when its parent exits.
 """
 
 from __future__ import annotations
@@ -45,17 +45,17 @@ def _serve(frameworks: list[str]) -> None:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit())
     try:
         for line in sys.stdin:
-            order: list[Any] = json.loads(line)
-            match order:
+            command: list[Any] = json.loads(line)
+            match command:
                 case ["start", name, *arguments]:
                     running[name] = multiprocessing.get_context("fork").Process(target=_member, args=arguments)
                     running[name].start()
                 case ["kill", name]:
                     _kill(running.pop(name))
                 case _:
-                    assert order == ["look"]
+                    assert command == ["look"]
             os.write(
-                1, json.dumps({name: [each.pid, each.exitcode] for name, each in running.items()}).encode() + b"\n"
+                1, json.dumps({name: [child.pid, child.exitcode] for name, child in running.items()}).encode() + b"\n"
             )
     finally:
         for process in multiprocessing.active_children():

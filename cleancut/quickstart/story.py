@@ -1,4 +1,4 @@
-"""What the customer wants, what the stand-in model makes of it, and where the kill comes."""
+"""The quickstart's scenario: the customer's order, the fake model's responses, and the moment of the kill."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Texts over HTTP on loopback: how the shop is reached, and how agents reach each other without Cleancut."""
+"""Plain-text HTTP on loopback, which the quickstart uses for the shop, and between agents without Cleancut."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ async def post(port: int, text: str) -> str:
 
 
 async def post_until_answered(port: int, text: str) -> str:
-    """What a caller does without Cleancut: it asks again until the other process is back."""
+    """Retry until the other process is available again, as a caller without Cleancut would."""
     while True:
         try:
             return await post(port, text)

@@ -175,7 +175,7 @@ async def test_messages_that_come_twice_wrong_answers_and_all_ends(rig, worker):
     assert standing(await one.send("again", contextId="c")) == ("completed", "desk/a2a::c has heard ['hello', 'again']")
     with error("InvalidParams", "came before"):
         await one.send("goodbye", "m1", contextId="c")
-    with error("UnsupportedOperation", "asks nothing"):
+    with error("UnsupportedOperation", "no open question"):
         await one.send("more", taskId=twins[0]["id"])
     with error("TaskNotCancelable"):
         await one.cancel(twins[0]["id"])

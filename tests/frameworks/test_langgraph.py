@@ -278,7 +278,7 @@ async def test_what_cannot_work_is_refused_by_name(lg):
     hosts = [lg.kind("stops", around(interrupt_before=["node"])), lg.kind("typed", lg.chain(node, state=Typed))]
     async with Cluster([], hosts=[*hosts, lg.kind("loop", loop, config={"recursion_limit": 3})]) as cluster:
         for agent, message, why in (
-            ("stops/1", Say("hi"), "in place of interrupt_before"),
+            ("stops/1", Say("hi"), "instead of interrupt_before"),
             ("typed/1", Say("hi"), "has no messages"),
             ("typed/1", lg.Run({"add": "many"}), "valid integer"),
             ("loop/1", Say("hi"), "Recursion limit of 3"),

@@ -321,7 +321,7 @@ async def test_what_cannot_be_made_durable_is_refused_by_name(sdk, rig, tmp_path
 
     async with Cluster(Own("main")) as cluster:
         for name in ("session", "conversation_id"):
-            assert (await cluster.call("own/main", Say(name))).startswith(f"{name}= keeps the conversation")
+            assert (await cluster.call("own/main", Say(name))).startswith(f"{name}= stores the conversation")
     session.close()
     assert rig.model.calls == []
 
@@ -398,7 +398,7 @@ async def test_a_refusal_below_a_tool_is_in_the_log(sdk, hosting, caplog):
     async with hosting(sdk.agents.Agent(name="Desk", tools=[inner])) as host:
         warn_once.cache_clear()
         await host.call(ANN, Say("DO inner(go)"))
-    assert "conversation_id= keeps the conversation" in caplog.text
+    assert "conversation_id= stores the conversation" in caplog.text
 
 
 @pytest.mark.parametrize("status", [400, 401])

@@ -164,7 +164,7 @@ def test_rules_are_by_name_and_a_tool_made_of_steps_is_repeated():
     [
         ("msgspec", "0.1", f"tried with msgspec 0.1, and does not work with {metadata.version('msgspec')}"),
         ("msgspec", metadata.version("msgspec"), "^cannot import name"),
-        ("not-installed", "1", r"pip install 'cleancut\[extra\]'"),
+        ("not-installed", "1", "pip install 'not-installed'"),
     ],
 )
 def test_an_import_that_fails_names_both_versions(package, tried, said):

@@ -1,1 +1,1 @@
-"""`record_model_calls`: the requests that any framework makes to a model become steps, in its HTTP client."""
+"""Implements `record_model_calls`, which records any framework's model requests as steps in its HTTP client."""

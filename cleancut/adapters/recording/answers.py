@@ -1,4 +1,4 @@
-"""Reads the body of a model's answer, whichever API has given it: whether it is whole, and what it has used. Pure."""
+"""Parses the response body of any model API, to find whether it is complete and how many tokens it used. No I/O."""
 
 # ruff: noqa: ANN401 - any JSON
 
@@ -15,17 +15,24 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 STREAMS: Final = re.compile(r"event-?stream|ndjson")
-"""Content types."""
+"""Matches the content types of streams."""
 NEAR_END: Final = re.compile(
     rb'data: ?\[DONE\]|"(?:response\.(?:completed|incomplete)"|interaction\.completed?"|message_stop"|finishReason"'
     rb'|done": ?true|error": ?[{"])'
 )
-"""The event with which a client takes a stream for ended."""
+"""Matches an event that makes a client treat the stream as finished."""
 DONE: Final = {"type": "[DONE]"}
 _EVENTS: Final = (b"data:", b"event:")
 _CUT: Final = {"error": "a part of the answer cannot be read"}
 _FAILED: Final = ("error", "failed", "cancelled", "response.failed", "response.error", "interaction.failed")
-_LAST: Final = ("[DONE]", "message_stop", "response.completed", "response.incomplete", "interaction.complete", "interaction.completed")  # fmt: skip
+_LAST: Final = (
+    "[DONE]",
+    "message_stop",
+    "response.completed",
+    "response.incomplete",
+    "interaction.complete",
+    "interaction.completed",
+)
 _GOES_ON: Final = ("response.", "interaction.", "message_", "content_block_", "ping")
 _INPUT: Final = (
     ("prompt_tokens",),
@@ -43,36 +50,37 @@ _OUTPUT: Final = (
     ("outputTokens",),
     ("eval_count",),
 )
-"""Each row is a sum: of Chat Completions, of Messages and Responses, of Gemini's two APIs, of Bedrock and of Ollama."""
+"""Each row lists the fields to add for one API: Chat Completions, Messages/Responses, Gemini (two), Bedrock, Ollama."""
 _HAS_USAGE: Final = frozenset({"usage", "usageMetadata", "message", "response", "interaction", "x_groq", "tokens"})
 _TOKENS_MAX: Final = 10**12
 
 
 class Reading(NamedTuple):
-    """What an answer with the status 200 says of itself."""
+    """The result of parsing a response with status 200."""
 
     whole: bool
-    """It has no error, and a stream has come to its last event."""
+    """The response reports no error and, if it is a stream, includes its final event."""
     input_tokens: int
     output_tokens: int
 
 
 def read(content_type: str, body: bytes) -> Reading:
-    """Read an answer. Of an API that is not known, only the form and the usual marks of an error can be checked."""
-    found = events(content_type, body)
-    if found is None:
+    """Parse a response. For an unknown API, only the syntax and the common error fields are checked."""
+    documents = events(content_type, body)
+    if documents is None:
         return Reading(bool(body.strip()) and "html" not in content_type, 0, 0)
-    parts = [each for each in found if isinstance(each, dict)]
+    parts = [document for document in documents if isinstance(document, dict)]
     # Without ``alt=sse``, Gemini's stream is one list.
     ends = {*map(_ends, parts)} if STREAMS.search(content_type) or body.startswith((*_EVENTS, b"[")) else set()
-    whole = bool(found) and not any(map(_fails, parts)) and (True in ends or False not in ends)
+    whole = bool(documents) and not any(map(_fails, parts)) and (True in ends or False not in ends)
     figures: dict[str, int] = {}
-    for each in parts:
-        _count(each, figures)
-    read, written = (max(sum(figures.get(name, 0) for name in row) for row in rows) for rows in (_INPUT, _OUTPUT))
-    if "prompt_tokens" in figures:  # Some who speak Chat Completions have the thoughts only in the total.
-        written = max(written, figures.get("total_tokens", 0) - read)
-    return Reading(whole, read, written)
+    for part in parts:
+        _count(part, figures)
+    input_tokens = max(sum(figures.get(name, 0) for name in row) for row in _INPUT)
+    output_tokens = max(sum(figures.get(name, 0) for name in row) for row in _OUTPUT)
+    if "prompt_tokens" in figures:  # some compatible servers count reasoning tokens only in the total
+        output_tokens = max(output_tokens, figures.get("total_tokens", 0) - input_tokens)
+    return Reading(whole, input_tokens, output_tokens)
 
 
 def reported_error(content_type: str, body: bytes) -> object:
@@ -93,7 +101,7 @@ def is_truncated(content_type: str, body: bytes) -> bool:
 
 
 def events(content_type: str, body: bytes) -> list[Any] | None:
-    """The documents in a body; None: it is neither JSON nor a stream."""
+    """Return the JSON documents in a body, or None if it is neither JSON nor a stream."""
     if "amazon.eventstream" in content_type:
         return list(_frames(body))
     if "event-stream" in content_type or body.startswith(_EVENTS):
@@ -104,8 +112,8 @@ def events(content_type: str, body: bytes) -> list[Any] | None:
 
 
 def json_of(data: bytes, otherwise: Any) -> Any:
-    """The document, or `otherwise` if it is none."""
-    # Python's own reader is slower, but takes NaN and half of a surrogate pair, as clients do.
+    """Parse JSON, or return `otherwise` if it is invalid."""
+    # The standard parser is slower, but accepts NaN and lone surrogates, as clients do.
     for decode in (msgspec.json.decode, json.loads):
         try:
             return decode(data)
@@ -121,7 +129,7 @@ def _sent_events(body: bytes) -> Iterator[Any]:
             data.append(line[5:])
         elif line in {b"event: error", b"event:error"}:
             yield _CUT
-        elif line.startswith(b"{"):  # Gemini breaks off with a bare error.
+        elif line.startswith(b"{"):  # Gemini aborts a stream with a bare JSON error.
             yield json_of(line, _CUT)
         elif data and not line:
             # Some servers leave out the empty line between two events.
@@ -131,29 +139,33 @@ def _sent_events(body: bytes) -> Iterator[Any]:
 
 
 def _event(data: bytes) -> Any:
-    return DONE if (text := data.strip()) == b"[DONE]" else json_of(text, _CUT if text.startswith(b"{") else text)
+    text = data.strip()
+    if text == b"[DONE]":
+        return DONE
+    return json_of(text, _CUT if text.startswith(b"{") else text)
 
 
 def _frames(body: bytes) -> Iterator[Any]:
-    """Bedrock's stream. A frame has its length, that of its headers, a checksum, headers, payload and a checksum."""
-    at = 0
-    while at + 16 <= len(body):
-        size, of_headers = struct.unpack_from(">II", body, at)
-        start = at + 12 + of_headers
-        if not start + 4 <= at + size <= len(body) or b":message-type\x07\x00\x05event" not in body[at:start]:
+    """Parse Bedrock's stream. A frame is: total length, header length, checksum, headers, payload, checksum."""
+    offset = 0
+    while offset + 16 <= len(body):
+        size, header_size = struct.unpack_from(">II", body, offset)
+        start = offset + 12 + header_size
+        if not start + 4 <= offset + size <= len(body) or b":message-type\x07\x00\x05event" not in body[offset:start]:
             break
-        event, at = json_of(body[start : at + size - 4], _CUT), at + size
+        event = json_of(body[start : offset + size - 4], _CUT)
+        offset = offset + size
         try:
             yield json_of(base64.b64decode(event["bytes"]), _CUT)
-        except (LookupError, TypeError, ValueError):  # Converse has its events as they are.
+        except (LookupError, TypeError, ValueError):  # The Converse API does not wrap its events.
             yield event
-    if at < len(body):
+    if offset < len(body):
         yield _CUT
 
 
 def _choices(event: dict[str, Any], name: str) -> list[dict[str, Any]]:
-    found = event.get(name)
-    return [each for each in found if isinstance(each, dict)] if isinstance(found, list) else []
+    items = event.get(name)
+    return [item for item in items if isinstance(item, dict)] if isinstance(items, list) else []
 
 
 def _fails(event: dict[str, Any]) -> bool:
@@ -161,31 +173,33 @@ def _fails(event: dict[str, Any]) -> bool:
         return True
     if event.get("object") == "chat.completion" and "choices" in event and not event["choices"]:
         return True
-    return any(each.get("error") or each.get("finish_reason") == "error" for each in _choices(event, "choices"))
+    return any(choice.get("error") or choice.get("finish_reason") == "error" for choice in _choices(event, "choices"))
 
 
 def _ends(event: dict[str, Any]) -> bool | None:
-    """Whether the answer is whole with this event of a stream; None: it is of no known API."""
+    """Whether this event completes a stream, or None if it belongs to no known API."""
     if "choices" in event:
-        return any(each.get("finish_reason") for each in _choices(event, "choices"))
+        return any(choice.get("finish_reason") for choice in _choices(event, "choices"))
     if "candidates" in event or "promptFeedback" in event:
         blocked = "blockReason" in str(event.get("promptFeedback"))
-        return blocked or any(each.get("finishReason") for each in _choices(event, "candidates"))
+        return blocked or any(candidate.get("finishReason") for candidate in _choices(event, "candidates"))
     if "done" in event:
         return bool(event["done"])
     if "stopReason" in event or "contentBlockIndex" in event:
         return "stopReason" in event
     kind = str(event.get("type") or event.get("event_type"))
-    return True if kind in _LAST else False if kind.startswith(_GOES_ON) else None
+    if kind in _LAST:
+        return True
+    return False if kind.startswith(_GOES_ON) else None
 
 
 def _count(part: dict[str, Any], figures: dict[str, int], depth: int = 3) -> None:
-    """In a stream the figures grow, so the largest counts."""
-    for name, each in part.items():
-        if type(each) is int and figures.get(name, 0) < each < _TOKENS_MAX:
-            figures[name] = each
-        elif depth and name in _HAS_USAGE and isinstance(each, dict):
-            _count(each, figures, depth - 1)
+    """Collect token counts into `figures`. A stream's counts are cumulative, so the largest value is kept."""
+    for name, value in part.items():
+        if type(value) is int and figures.get(name, 0) < value < _TOKENS_MAX:
+            figures[name] = value
+        elif depth and name in _HAS_USAGE and isinstance(value, dict):
+            _count(value, figures, depth - 1)
         elif depth and name == "iterations":
             # Anthropic's top-level figures leave out some iterations, such as compaction.
             totals: Counter[str] = Counter()

@@ -1,6 +1,9 @@
-"""Puts an `Exchange` below the clients of httpx, httpx2 and aiohttp."""
+"""Patches httpx, httpx2 and aiohttp so that each model request runs as a step, managed by an `Exchange`.
 
-# ruff: noqa: ANN401, SLF001 - three libraries, of which two may be missing; aiohttp has no public way to make a response
+The step runs in its own task or thread, and feeds a synthetic response that the client reads concurrently.
+"""
+
+# ruff: noqa: ANN401, SLF001 - the libraries are optional, and aiohttp has no public way to build a response
 
 from __future__ import annotations
 
@@ -36,25 +39,25 @@ _NEVER_FULL: Final = 1 << 40
 
 
 def record_model_calls(*, paths: str | None = None) -> None:
-    """From now on, each request to a model that a handler leads to is a `repeatable` step, whichever framework makes it.
+    """Record every later model request made during a turn as a `repeatable` step, whichever framework sends it.
 
-    It works in all clients of httpx, httpx2 and aiohttp in this process. A turn that runs again gets the recorded answer
-    if the request is the same but for times and random ids. Streams arrive as they come. Failures are not recorded, and
-    neither is any header or query of a request. Requests inside a step are left alone.
+    This applies to all httpx, httpx2 and aiohttp clients in the process. A replay gets the recorded response if the
+    request is the same except for times and random ids. Streams are forwarded live. Failures, request headers and query
+    strings are not recorded. Requests inside a step are not affected.
 
     Args:
-        paths: A regular expression for further paths at which a POST asks a model. Those of OpenAI, Anthropic, Google,
-            Bedrock and Ollama are known. The log names a request that looks like a model's and is not recorded.
+        paths: A regular expression for additional model endpoints. Those of OpenAI, Anthropic, Google, Bedrock and
+            Ollama are built in. A warning is logged for an apparent model request that is not recorded.
     """
     if paths is not None:
-        _paths[:] = [re.compile("|".join([*(each.pattern for each in _paths), f"(?:{paths})"]))]
+        _paths[:] = [re.compile("|".join([*(known.pattern for known in _paths), f"(?:{paths})"]))]
     _recording.set()
     watch_model_calls()
 
 
 @functools.cache
 def watch_model_calls() -> None:
-    """From now on, the log warns of a turn's request that looks like a model's and is not recorded. For adapters."""
+    """Log a warning whenever a turn makes an apparent model request that is not recorded. For adapters."""
     for name, patch in (("httpx", _patch_httpx), ("httpx2", _patch_httpx), ("aiohttp", _patch_aiohttp)):
         if find_spec(name) is not None:
             patch(importlib.import_module(name))
@@ -62,21 +65,21 @@ def watch_model_calls() -> None:
 
 
 def _in_step() -> bool:
-    # A step that holds its sends stands for a part of a handler, as a graph's node does.
+    # A step that buffers its sends, such as a graph node, is treated as part of the handler.
     return bool(IN_STEP.get()) and getattr(INNER.get(), "held", None) is None
 
 
-def _not_recorded(url: str, body: bytes, way_out: str) -> None:
+def _not_recorded(url: str, body: bytes, remedy: str) -> None:
     address = urlsplit(url)
     if TURN_CONTEXT.get() is not None and looks_like_a_models(address.path, body):
         warn_once(
             f"a request to {address.hostname}{without_keys(address.path, set())} looks like one to a model, and is not "
-            f"recorded, so a turn that runs again pays for it again. {way_out}"
+            f"recorded, so a turn that runs again pays for it again. {remedy}"
         )
 
 
 def _recorded(sent: Any, body: bytes | None) -> tuple[Context, Request, set[str]] | None:
-    """The turn, the request and its keys, if a POST is to be a step. `body` is None if it comes in pieces."""
+    """Return the context, request and API keys if a POST must be recorded. `body` is None for a streamed upload."""
     url = str(sent.url)
     if body is None:
         _not_recorded(url, b"", "Its body comes in pieces: send it whole, or make the request in a model_step")
@@ -88,11 +91,11 @@ def _recorded(sent: Any, body: bytes | None) -> tuple[Context, Request, set[str]
         _not_recorded(url, body, "Name its path with record_model_calls(paths=...)")
         return None
     turn: Any = TURN_CONTEXT.get()
-    # A task that a turn has left behind on purpose goes on. One of a turn that was undone is stopped by `in_turn`.
+    # A background task that outlives its turn may continue. `in_turn` stops a task whose turn was rolled back.
     if turn is None or turn.outlived:
         warn_once(
-            "a request to a model is made outside of a turn, so it is not recorded. If a handler has led to it, a thread "
-            "between them has not copied the context variables: start it with contextvars.copy_context().run"
+            "a request to a model is made outside of a turn, so it is not recorded. If a handler caused it, a thread "
+            "has not copied the context variables: start it with contextvars.copy_context().run"
         )
         return None
     ctx = in_turn()
@@ -112,8 +115,9 @@ def _in_task(
     fetch: Callable[[Exchange], Awaitable[None]],
     put: Callable[[Item], object],
 ) -> asyncio.Task[None]:
-    """Take the step beside the client, which reads the stream meanwhile."""
-    exchange, loop = Exchange(ctx, request, keys, put), asyncio.get_running_loop()
+    """Run the step in a separate task, so that the client can read the stream concurrently."""
+    exchange = Exchange(ctx, request, keys, put)
+    loop = asyncio.get_running_loop()
 
     async def ask() -> None:
         with exchange.asking():
@@ -149,7 +153,7 @@ async def _next(item: Awaitable[Item], step: asyncio.Task[None]) -> Any:
 
 
 async def _close(step: asyncio.Task[None]) -> None:
-    """A client that has had enough waits for the whole answer, since half of one could serve no later run."""
+    """Wait for the complete response even if the client stops reading, since a partial one cannot be replayed."""
     if (reader := asyncio.current_task()) is not None and reader.cancelling():
         step.cancel()
     await asyncio.gather(step, return_exceptions=True)
@@ -187,12 +191,13 @@ def _in_thread(
 
 
 def _patch_httpx(httpx: Any) -> None:
-    send, send_async = httpx.Client.send, httpx.AsyncClient.send
+    send = httpx.Client.send
+    send_async = httpx.AsyncClient.send
 
     def recorded(request: Any) -> tuple[Context, Request, set[str]] | None:
         if request.method != "POST" or _in_step():
             return None
-        # JSON is there whole. An upload is not, and is not read here.
+        # A JSON body is already in memory. A streamed upload must not be consumed here.
         return _recorded(request, request.read() if isinstance(request.stream, httpx.ByteStream) else None)
 
     def response_of(request: Any, head: Head, body: object) -> Any:
@@ -205,7 +210,8 @@ def _patch_httpx(httpx: Any) -> None:
 
     class Body(httpx.SyncByteStream, httpx.AsyncByteStream):  # type: ignore[misc]
         def __init__(self, items: Any, step: Any) -> None:
-            self._items, self._step = items, step
+            self._items = items
+            self._step = step
 
         def __iter__(self) -> Iterator[bytes]:
             return map(_checked, iter(self._items.get, None))
@@ -222,7 +228,7 @@ def _patch_httpx(httpx: Any) -> None:
 
     @functools.wraps(send)
     def blocking(client: Any, request: Any, *, stream: bool = False, **options: Any) -> Any:
-        if (found := recorded(request)) is None:
+        if (recording := recorded(request)) is None:
             return send(client, request, stream=stream, **options)
 
         def fetch(exchange: Exchange) -> None:
@@ -232,7 +238,7 @@ def _patch_httpx(httpx: Any) -> None:
                     exchange.add(chunk)
 
         items = queue.SimpleQueue[Item]()
-        step = _in_thread(*found, fetch, items.put)
+        step = _in_thread(*recording, fetch, items.put)
         response = response_of(request, _checked(items.get()), Body(items, step))
         if not stream:
             response.read()
@@ -240,7 +246,7 @@ def _patch_httpx(httpx: Any) -> None:
 
     @functools.wraps(send_async)
     async def awaiting(client: Any, request: Any, *, stream: bool = False, **options: Any) -> Any:
-        if (found := recorded(request)) is None:
+        if (recording := recorded(request)) is None:
             return await send_async(client, request, stream=stream, **options)
 
         async def fetch(exchange: Exchange) -> None:
@@ -250,7 +256,7 @@ def _patch_httpx(httpx: Any) -> None:
                     exchange.add(chunk)
 
         items = asyncio.Queue[Item]()
-        step = _in_task(*found, fetch, items.put_nowait)
+        step = _in_task(*recording, fetch, items.put_nowait)
         response = response_of(request, await _next(items.get(), step), Body(items, step))
         if not stream:
             await response.aread()
@@ -279,7 +285,7 @@ def _patch_aiohttp(aiohttp: Any) -> None:
         if request.method != "POST" or _in_step():
             return await handler(request)
         body = await request.body.as_bytes() if isinstance(request.body, aiohttp.BytesPayload) else None
-        if (found := _recorded(request, body)) is None:
+        if (recording := _recorded(request, body)) is None:
             return await handler(request)
 
         async def fetch(exchange: Exchange) -> None:
@@ -293,48 +299,63 @@ def _patch_aiohttp(aiohttp: Any) -> None:
                 content.set_exception(item)
             if isinstance(item, Head | BaseException):
                 heads.put_nowait(item)
+            elif item is None:
+                content.feed_eof()
             else:
-                content.feed_eof() if item is None else content.feed_data(item)
+                content.feed_data(item)
 
-        loop, heads = asyncio.get_running_loop(), asyncio.Queue[Item]()
+        loop = asyncio.get_running_loop()
+        heads = asyncio.Queue[Item]()
         connection = SimpleNamespace(connected=True, resume_reading=lambda **_: None)
         content = aiohttp.StreamReader(connection, _NEVER_FULL, loop=loop)
-        step = _in_task(*found, fetch, put)
+        step = _in_task(*recording, fetch, put)
         status, headers = await _next(heads.get(), step)
         response = Response(
-            "POST", request.url, writer=None, continue100=None, timer=None, traces=[], loop=loop,
-            request_info=info_without_keys(request.request_info), session=request.session, stream_writer=SimpleNamespace(output_size=0),
-        )  # fmt: skip
-        response.status, response.reason, response.version = status, responses.get(status, ""), request.version
+            "POST",
+            request.url,
+            writer=None,
+            continue100=None,
+            timer=None,
+            traces=[],
+            loop=loop,
+            request_info=info_without_keys(request.request_info),
+            session=request.session,
+            stream_writer=SimpleNamespace(output_size=0),
+        )
+        response.status = status
+        response.reason = responses.get(status, "")
+        response.version = request.version
         response._headers = CIMultiDictProxy(CIMultiDict(headers))
         response._raw_headers = tuple((name.encode(), value.encode()) for name, value in headers.items())
-        response.content, response.step = content, step
+        response.content = content
+        response.step = step
         return response
 
     @functools.wraps(send)
     async def awaiting(session: Any, *arguments: Any, middlewares: Any = None, **options: Any) -> Any:
-        theirs = session._middlewares if middlewares is None else middlewares
-        return await send(session, *arguments, middlewares=(middleware, *(theirs or ())), **options)
+        existing = session._middlewares if middlewares is None else middlewares
+        return await send(session, *arguments, middlewares=(middleware, *(existing or ())), **options)
 
     aiohttp.ClientSession._request = awaiting
 
 
 def _patch_http_client() -> None:
-    """Clients on requests, botocore, urllib3 and urllib all send through this. They are only watched."""
+    """Warn of model requests from requests, botocore, urllib3 and urllib, which cannot be recorded."""
     send = HTTPConnection.send
 
     @functools.wraps(send)
     def watched(connection: Any, data: Any) -> None:
         if isinstance(data, bytes) and TURN_CONTEXT.get() is not None and not _in_step():
-            # The body comes with the head, or next.
-            path, body = vars(connection).pop("cleancut_path", None), data
+            # The body is sent with the headers, or in the next call.
+            path = vars(connection).pop("cleancut_path", None)
+            body = data
             if data.startswith(b"POST /"):
                 path = connection.cleancut_path = data.split(b" ", 2)[1].decode("latin-1")
                 body = data.partition(b"\r\n\r\n")[2]
             if path is not None:
                 host = f"[{connection.host}]" if ":" in connection.host else connection.host
-                way_out = "Its client is on requests, botocore or urllib: make the request in a model_step"
-                _not_recorded(f"//{host}{path}", body, way_out)
+                remedy = "Its client is on requests, botocore or urllib: make the request in a model_step"
+                _not_recorded(f"//{host}{path}", body, remedy)
         send(connection, data)
 
     HTTPConnection.send = watched  # type: ignore[assignment]

@@ -1,13 +1,15 @@
-"""One request and its answer as a step, whichever client makes it.
+"""Records one HTTP request to a model and its response as a step, independent of the HTTP client.
+
+A request's *shape* is its digest without dates, times and ids. Its *lane* is the task or thread that sends it.
 
 Rules:
-    * The step's name has the request's shape, and its argument is the digest without the current time. So a turn that runs
-      again first looks for the same request, and then for the next one of its shape. Another shape is never a candidate.
-    * An id that has changed may be a random one, or that of another order. So such an answer counts only if its request
-      is the only one of its shape, in all runs, and goes on from the same tool call or else comes from the same lane.
-      Otherwise the model is asked again. The log says which of the two has happened.
-    * Only a whole answer is kept, since a later run must be able to get past a failure. The client gets that without keys.
-    * A stream reaches the client as it comes, but its last event only when the answer is recorded.
+    * The step's name contains the shape, and its argument is the digest without the current time. So a replay first
+      looks for the same request, and then for the next one of the same shape. Other shapes never match.
+    * A changed id may be random, or may refer to another order. The recorded response is then used only if the request
+      is the only one of its shape in all runs, and follows the same tool call (or, without one, has the same lane).
+      Otherwise the request is sent again. Both outcomes are logged.
+    * Only complete responses are recorded, so that a replay can get past a failure. Failures are redacted.
+    * A stream is forwarded live, but its final event is held back until the response is recorded.
 """
 
 from __future__ import annotations
@@ -34,11 +36,11 @@ _NAME: Final = "model request "
 _LANE: Final = "model requests"
 _HEADERS: Final = re.compile(r"^content-type$|^date$|^location$|request-id|retry|ratelimit", re.IGNORECASE)
 _OVERLAP: Final = 32
-"""Bytes. The mark of the last event may lie in two chunks."""
+"""How many bytes are searched again, since the final event's marker may span two chunks."""
 
 
 class Head(NamedTuple):
-    """The beginning of an answer."""
+    """The status and headers of a response."""
 
     status: int
     headers: dict[str, str]
@@ -49,13 +51,13 @@ Item: TypeAlias = Head | bytes | BaseException | None
 
 
 class Answer(msgspec.Struct, frozen=True):
-    """The result of the step."""
+    """The step's recorded result. The first three fields are copied from the `Request`."""
 
     exact: str
     timeless: str
     dates: list[str]
     origin: str
-    """The tool call from which the request goes on, or else its lane."""
+    """The tool call that the request follows, or otherwise its lane."""
     status: int
     headers: dict[str, str]
     body: bytes
@@ -65,19 +67,23 @@ show_results(_NAME, shown.answer)
 
 
 class Exchange:
-    """Make it in the task or thread of the request.
+    """The state of one request. Create it in the task or thread that sends the request.
 
     Args:
-        ctx: Of the turn.
-        request: What is asked.
-        keys: The secrets of the request.
-        put: Hands the client its next item.
+        ctx: The turn's context.
+        request: The request's digests.
+        keys: The API keys to redact.
+        put: Delivers the next item to the client.
     """
 
     def __init__(self, ctx: Context, request: Request, keys: set[str], put: Callable[[Item], object]) -> None:
-        self._ctx, self._request, self._keys, self._put = ctx, request, keys, put
+        self._ctx = ctx
+        self._request = request
+        self._keys = keys
+        self._put = put
         self._turn = cast("Any", TURN_CONTEXT.get())
-        self._name, self._from = _NAME + request.shape, request.call or self._turn.current_lane().name
+        self._name = _NAME + request.shape
+        self._from = request.call or self._turn.current_lane().name
         with ctx.lane(_LANE):
             self._lane = cast("Any", LANE.get())
         self._lane.count(self._name)
@@ -85,7 +91,7 @@ class Exchange:
         self._head: Head | None = None
         self._body = bytearray()
         self._sent = -1
-        """Bytes of the body that the client has; -1: not even the head."""
+        """How many body bytes were delivered to the client, or -1 before the headers."""
         self._live = False
         self._error: Exception | None = None
         self.given_up = False
@@ -93,20 +99,20 @@ class Exchange:
 
     @contextmanager
     def step(self, function: object) -> Iterator[dict[str, Any]]:
-        """The settings of the step. Its lane is one with a name, since frameworks start their tasks in any order."""
+        """Yield the step's options, inside a named lane, since frameworks start their tasks in varying order."""
         self._steps += 1
         vars(function)["__cleancut_shown__"] = shown_request(without_keys(self._request.asked, self._keys))
         vars(function)["__cleancut_no_files__"] = True
         with self._ctx.lane(_LANE):
             yield {"name": self._name, "repeatable": True, "digest": self._request.timeless}
 
-    # --- from the real request ------------------------------------------------------------------------------------------
+    # --- called while the real request runs ---
 
     @contextmanager
     def asking(self) -> Iterator[None]:
-        """Goes around the real request."""
-        left = {name for _, name, _, _ in list(self._turn.run.matcher.left) if name.startswith(_NAME)}
-        if left and self._name not in left:
+        """Wrap the real request, and keep its error for the client."""
+        unmatched = {name for _, name, _, _ in list(self._turn.run.matcher.left) if name.startswith(_NAME)}
+        if unmatched and self._name not in unmatched:
             self._warn("is like none that the turn had made before, as after a change of the prompt")
         try:
             yield
@@ -115,7 +121,7 @@ class Exchange:
             self._error = error
 
     def begin(self, status: int, headers: Mapping[str, str]) -> None:
-        """The head has come."""
+        """Handle the response's status and headers."""
         kept = {name.lower(): value for name, value in headers.items() if _HEADERS.search(name)}
         if "location" in kept:
             kept["location"] = without_keys(kept["location"], self._keys)
@@ -125,7 +131,7 @@ class Exchange:
             self._send(self._head, b"")
 
     def add(self, chunk: bytes) -> None:
-        """A part of the body has come."""
+        """Handle a chunk of the response body."""
         if self.given_up:
             raise ConnectionAbortedError
         self._body += chunk
@@ -134,7 +140,7 @@ class Exchange:
             self._send(self._head, self._body)
 
     def result(self) -> Answer | None:
-        """What the step records; None: a failure."""
+        """Return the result to record, or None after a failure."""
         if self._head is None:
             return None
         body = bytes(self._body)
@@ -146,16 +152,16 @@ class Exchange:
                 return Answer(exact, timeless, dates, self._from, *self._head, body)
             warn_once(
                 "a model has answered with the status 200, but with an error or only a part of its answer. That is not "
-                "recorded, so a turn that runs again asks anew"
+                "recorded, so a replay sends the request again"
             )
         rest = slice(max(0, self._sent), None)
         self._body[rest] = without_keys(body[rest].decode("latin-1"), self._keys).encode("latin-1")
         return None
 
-    # --- from the step --------------------------------------------------------------------------------------------------
+    # --- called with the step's result ---
 
     def ends_with(self, answer: Answer | None) -> bool:
-        """Give the client the rest. Returns False if the step's result is not for this request: take a step then."""
+        """Deliver the rest of the response. Returns False if `answer` does not match, so another step is needed."""
         if self._error is not None:
             raise self._error
         if self._head is not None:
@@ -174,26 +180,28 @@ class Exchange:
         if answer.exact == self._request.exact or answer.timeless == self._request.timeless:
             return True
         earlier = self._turn.run.matcher.earlier.values()
-        alike = sum(made.position[1] == self._name and made.traits.lane == self._lane.name for made in earlier)
+        same_shape = sum(
+            record.position[1] == self._name and record.traits.lane == self._lane.name for record in earlier
+        )
         if not only_today_differs(answer.dates, self._request.dates, datetime.now(UTC).date()):
             self._warn("has another date than the one that the turn had made before")
-        # The steps that this request has passed over were its own failures.
-        elif alike > self._steps or self._lane.count(self._name) > 1 or answer.origin != self._from:
+        # The records that this request skipped were its own failures.
+        elif same_shape > self._steps or self._lane.count(self._name) > 1 or answer.origin != self._from:
             self._warn(
                 "has other ids than before, and the turn has more requests like it or has made it in another task. So "
-                "Cleancut cannot tell which recorded answer is its own; `with ctx.lane(name):` around each tells them apart"
+                "Cleancut cannot tell which recorded answer is its own. Wrap each in `with ctx.lane(name):`"
             )
         else:
             self._warn(
                 "differs from the one at its place only in ids or times, which are taken for random ones",
-                "It gets the recorded answer. If such an id says what is asked, name the lane after it: `with ctx.lane(id):`",
+                "It gets the recorded answer. If such an id identifies the request, use `with ctx.lane(id):`",
             )
             return True
         return False
 
-    def _warn(self, why: str, then: str = "The model is asked anew") -> None:
+    def _warn(self, why: str, consequence: str = "The model is asked anew") -> None:
         kind = self._ctx.self_id.partition("/")[0]
-        warn_once(f"a turn of an agent {kind} runs again, and a request to a model {why}. {then}")
+        warn_once(f"a turn of an agent {kind} runs again, and a request to a model {why}. {consequence}")
 
     def _send(self, head: Head, body: bytes | bytearray) -> None:
         if self._sent < 0:

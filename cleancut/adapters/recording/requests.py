@@ -1,4 +1,4 @@
-"""Says which requests go to a model, and whether two of them are the same but for times and random ids. Pure."""
+"""Recognizes HTTP requests to models, and computes digests that ignore times and random ids. No I/O."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _MODEL: Final = re.compile(
 _PERHAPS_MODEL: Final = re.compile(
     r"/(messages|responses(/compact)?|interactions|completions|embeddings|chat|generate|embed)$"
 )
-"""Other services have such paths, too, and sending a text message twice does harm. So the body must name a model."""
+"""Paths that other services also use, for example to send an SMS. So the body must name a model as well."""
 _COSTS_NOTHING: Final = re.compile(r"(count_tokens|countTokens|input_tokens|tokenize)$")
 _ASKS: Final = frozenset({"messages", "input", "inputs", "prompt", "contents", "query"})
 
@@ -43,36 +43,36 @@ _VARIES: Final = re.compile(
     r"|[0-9a-fA-F]{8}(?:-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}"
     r"|(?<![A-Za-z0-9])(?=[A-Za-z]{0,63}\d)[A-Za-z0-9]{8,64}(?![A-Za-z0-9])(?:\.\d+)?"
 )
-"""A time of day, a UUID, and a long word with a digit in it, which a Unix time is, too."""
+"""Matches a time of day, a UUID, or a long word that contains a digit (including a Unix timestamp)."""
 _CLOCK: Final = re.compile(r"(?<!\d)(?:(\d\d):(\d\d):(\d\d)|(\d{10})(?:\d{3}){0,3})(?:\.\d+)?(?!\d)")
 _MINUTES: Final = re.compile(r":\d\d:")
 _BORDER: Final = re.compile(r"(\}, \{|\n)")
-"""Between two messages, or two lines. No date, time or id reaches across it."""
+"""Matches the boundary between two messages or lines. No date, time or id spans it."""
 _PIECES_MAX: Final = 4_096
 _PIECE_CHARS_MAX: Final = 4_096
 _NOW_SECONDS: Final = 300
-"""A time with seconds that is at most so old was read from the clock. It does not say what a request is about."""
+"""A timestamp at most this old is assumed to be the current time, which does not identify a request."""
 
 
 class Request(NamedTuple):
-    """What is kept of a request. Its headers and its query, where keys travel, play no part."""
+    """The recorded description of a request. Headers and the query string may contain API keys, and are excluded."""
 
     exact: str
-    """A digest of its address and its body."""
+    """A digest of the URL and the body."""
     timeless: str
     """The same without the current time."""
     shape: str
     """The same without the port, dates, times and ids."""
     dates: list[str]
     call: str
-    """The id of the tool call with whose result it ends; "": it ends otherwise."""
+    """The id of the tool call whose result is the last message, or ""."""
     asked: str = ""
-    """The words of its last message, for the history."""
+    """The text of the last message, for the history."""
     model: str = ""
 
 
 def goes_to_a_model(url: str, body: bytes, more: re.Pattern[str] | None) -> bool:
-    """Whether a POST is one to record. `more`: further paths of models."""
+    """Whether a POST should be recorded. `more` matches additional model endpoints."""
     path = urlsplit(url).path
     if _MODEL.search(path) or (more is not None and more.search(path)):
         return True
@@ -85,27 +85,30 @@ def _fields(body: bytes) -> dict[str, object]:
 
 
 def model_request(url: str, body: bytes, now: datetime) -> Request:
-    """What is kept of a POST to a model. `now`: in the local zone."""
+    """Compute the digests of a POST to a model. `now` must be in the local time zone."""
     address = urlsplit(url)
     try:
         document = json.loads(body, object_hook=_with_sorted_results)
         text = json.dumps(document, sort_keys=True, ensure_ascii=False)
     except ValueError:
-        document, text = None, body.decode("latin-1")
-    # All that varies has a digit. The patterns are slow, so they see only such lines, and no pictures.
-    lines = _PICTURE.sub(lambda found: f"<{_digest(found[0])}>".translate(_NO_DIGITS), text).split("\\n")
+        document = None
+        text = body.decode("latin-1")
+    # Everything that varies contains a digit. The patterns are slow, so they skip other lines and embedded images.
+    lines = _PICTURE.sub(lambda match: f"<{_digest(match[0])}>".translate(_NO_DIGITS), text).split("\\n")
     prose = _digest("\n".join("" if _DIGIT.search(line) else line for line in lines))
-    rest, place = "\n".join(filter(_DIGIT.search, lines)), f"{address.hostname} {address.path} {prose}"
+    rest = "\n".join(filter(_DIGIT.search, lines))
+    prefix = f"{address.hostname} {address.path} {prose}"
     pieces = _BORDER.split(rest)
-    seen = [_known(each) if len(each) <= _PIECE_CHARS_MAX else _known.__wrapped__(each) for each in pieces]
+    analyses = [_known(piece) if len(piece) <= _PIECE_CHARS_MAX else _known.__wrapped__(piece) for piece in pieces]
     without_now = [
-        _without_now(piece, now) if has_clock else piece for piece, (_, _, has_clock) in zip(pieces, seen, strict=True)
+        _without_now(piece, now) if has_clock else piece
+        for piece, (_, _, has_clock) in zip(pieces, analyses, strict=True)
     ]
     return Request(
-        _digest(f"{place} {address.port} {rest}"),
-        _digest(f"{place} {address.port} {''.join(without_now)}"),
-        _digest(place + "".join([shape for shape, _, _ in seen])),
-        [each for _, dates, _ in seen for each in dates],
+        _digest(f"{prefix} {address.port} {rest}"),
+        _digest(f"{prefix} {address.port} {''.join(without_now)}"),
+        _digest(prefix + "".join([shape for shape, _, _ in analyses])),
+        [day for _, dates, _ in analyses for day in dates],
         _last_call(document),
         shown.asked(document),
         str(document.get("model", "")) if isinstance(document, dict) else "",
@@ -113,7 +116,7 @@ def model_request(url: str, body: bytes, now: datetime) -> Request:
 
 
 def _without_now(text: str, now: datetime) -> str:
-    return _CLOCK.sub(lambda found: "\0" if _is_now(found, now) else found[0], text)
+    return _CLOCK.sub(lambda match: "\0" if _is_now(match, now) else match[0], text)
 
 
 def timeless(text: str, now: datetime) -> str:
@@ -123,7 +126,7 @@ def timeless(text: str, now: datetime) -> str:
 
 @lru_cache(_PIECES_MAX)
 def _known(piece: str) -> tuple[str, list[str], bool]:
-    """A piece's shape, its dates, and whether it has a time. Each request of a conversation repeats the ones before."""
+    """Return a piece's shape, its dates, and whether it has a time. Cached, since requests repeat earlier messages."""
     parts = _DATE.split(piece)
     return _VARIES.sub("\0", "\1".join(parts[::2])), parts[1::2], _CLOCK.search(piece) is not None
 
@@ -142,11 +145,13 @@ def looks_like_a_models(path: str, body: bytes) -> bool:
 
 
 def _with_sorted_results(part: dict[str, object]) -> dict[str, object]:
-    """Some frameworks list the results of parallel tools as these end. Each names its call, so their order says nothing."""
+    """Sort adjacent tool results by call id, since some frameworks list parallel results in completion order."""
     for name in _LISTS:
         if isinstance(items := part.get(name), list):
             part[name] = [
-                item for _, run in groupby(items, lambda each: not _call_of(each)) for item in sorted(run, key=_call_of)
+                item
+                for _, run in groupby(items, lambda entry: not _call_of(entry))
+                for item in sorted(run, key=_call_of)
             ]
     return part
 
@@ -159,15 +164,15 @@ def _call_of(item: object) -> str:
 
 def _last_call(part: object) -> str:
     lists = (part.get(name) for name in _LISTS) if isinstance(part, dict) else ()
-    return _call_of(part) or next((_last_call(each[-1]) for each in lists if each and isinstance(each, list)), "")
+    return _call_of(part) or next((_last_call(items[-1]) for items in lists if items and isinstance(items, list)), "")
 
 
-def _is_now(found: re.Match[str], now: datetime) -> bool:
-    if found[4]:
-        return 0 <= now.timestamp() - int(found[4]) <= _NOW_SECONDS
-    hour, minute, second = map(int, found.groups()[:3])
+def _is_now(match: re.Match[str], now: datetime) -> bool:
+    if match[4]:
+        return 0 <= now.timestamp() - int(match[4]) <= _NOW_SECONDS
+    hour, minute, second = map(int, match.groups()[:3])
     clocks = (now, now.astimezone(UTC))
-    ages = ((each.hour - hour) * 3600 + (each.minute - minute) * 60 + each.second - second for each in clocks)
+    ages = ((clock.hour - hour) * 3600 + (clock.minute - minute) * 60 + clock.second - second for clock in clocks)
     return any(age % 86_400 <= _NOW_SECONDS for age in ages)
 
 
@@ -176,7 +181,7 @@ def _digest(text: str) -> str:
 
 
 def only_today_differs(recorded: list[str], wanted: list[str], today: date) -> bool:
-    """Whether each date that has changed is today's now, in some time zone. Any other is what the request is about."""
+    """Whether every changed date is now today's date in some time zone. Other dates identify the request."""
     days = [today + timedelta(days=offset) for offset in (-1, 0, 1)]
 
     def is_today(text: str) -> bool:

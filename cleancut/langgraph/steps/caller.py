@@ -21,22 +21,24 @@ from participant import current
 from participant.agents.steps.nested import top_of
 
 _HAS_LANES: Final = "the graph begins"
-"""An empty step in each node before a run's first commit. Records of 3126c19 lack it. Its name is stored."""
+"""The stored name of an empty marker step in each node before a run's first commit. Releases before 0.3.0 lack it."""
 
 
 class Caller:
     """How a wrapper waits: with ``await``, or, if its coroutine runs under `at_once`, by blocking its thread."""
 
     def __init__(self, run: Running, *, blocks: bool) -> None:
-        self.run, self.blocks, self.whole = run, blocks, Values(run.serde, {})
+        self.run = run
+        self.blocks = blocks
+        self.whole = Values(run.serde, {})
 
     @property
     def ctx(self) -> Any:
         """The current context, in its blocking form for a synchronous caller."""
         return current().blocking if self.blocks else current()
 
-    async def wait(self, made: Any) -> Any:
-        return made if self.blocks else await made
+    async def wait(self, result: Any) -> Any:
+        return result if self.blocks else await result
 
     def function(self, work: Callable[[], Awaitable[Any]]) -> Any:
         return (lambda: at_once(work())) if self.blocks else work
@@ -45,20 +47,26 @@ class Caller:
         return await self.wait(self.ctx.ask(plain(question), **settings))
 
     async def ended(self, result: Any) -> Any:
-        """Of a run or a request. The code of the tool around it may act from here on."""
+        """Report that a run or request has finished. The enclosing tool may have side effects from here on."""
         await self.wait((run_has_ended_blocking if self.blocks else run_has_ended)())
         return result
 
     async def enter(self, part: Part, channels: Any) -> None:
-        """For the function of a step."""
-        if (stored := self.run.stored) is None:
-            recorded = turn.inside_any_step() if (turn := top_of(current()).run) else set()
-            if not (stored := bool(recorded) and _HAS_LANES not in recorded):
+        """Set up the context at the start of a step's function, and buffer the messages that it sends."""
+        stored = self.run.stored
+        if stored is None:
+            # Records without the marker step come from an old release.
+            turn = top_of(current()).run
+            recorded = turn.inside_any_step() if turn else set()
+            stored = bool(recorded) and _HAS_LANES not in recorded
+            if not stored:
                 await self.wait((record_blocking if self.blocks else record)(_HAS_LANES))
-        part.held, part.settled = adapters.hold_sends(current()), []
+        part.held = adapters.hold_sends(current())
+        part.settled = []
         RUNNING.set(dataclasses.replace(self.run, part=part, channels=channels, stored=stored, in_model=False))
 
     def release(self, held: list[Any]) -> None:
+        """Pass a finished step's buffered messages to the enclosing step, or to the turn."""
         if (part := self.run.part).outer is None:
             adapters.release_sends(self.ctx, held)
         else:

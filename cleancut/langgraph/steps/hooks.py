@@ -39,7 +39,7 @@ async def _graph(caller: Caller, inner: Callable[..., Any], *arguments: Any, **s
     return await caller.ended(output)
 
 
-def _wrap(owner: Any, name: str, how: Callable[..., Any]) -> None:
+def _wrap(owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
     inner = getattr(owner, name)
     blocks = not (inspect.iscoroutinefunction(inner) or inspect.isasyncgenfunction(inner))
 
@@ -47,18 +47,18 @@ def _wrap(owner: Any, name: str, how: Callable[..., Any]) -> None:
         if (run := running()) is None:
             warn_of_a_stray_thread()
             return inner(*arguments, **keywords)
-        if run.in_model and how in {generate, stream_chunks, decide}:  # a model that uses another is one request
+        if run.in_model and wrapper in {generate, stream_chunks, decide}:  # a model that uses another is one request
             return inner(*arguments, **keywords)
         if run.stalled or (blocks and run.is_on_the_loop()):
             warn_once(
-                "an async node calls invoke(), batch() or stream(), which blocks all agents and is no step, so a crash in "
-                "that node repeats the call. Await ainvoke(), or make the node a plain function"
+                "an async node calls invoke(), batch() or stream(), which blocks all agents and is not recorded, so a "
+                "crash in that node repeats the call. Await ainvoke(), or make the node a plain function"
             )
             with setting(RUNNING, None):
                 return inner(*arguments, **keywords)
-        work = how(Caller(run, blocks=blocks), inner, *arguments, **keywords)
-        if how is stream_chunks:
-            return (each for each in at_once(work)) if blocks else _each(work)
+        work = wrapper(Caller(run, blocks=blocks), inner, *arguments, **keywords)
+        if wrapper is stream_chunks:
+            return (chunk for chunk in at_once(work)) if blocks else _each(work)
         return at_once(work) if blocks else work
 
     async def awaiting(*arguments: Any, **keywords: Any) -> Any:

@@ -21,7 +21,7 @@ from cleancut.langgraph.steps.caller import Caller
 
 INNER_GRAPH: Final = "__cleancut_graph"
 _NOT_SETTINGS: Final = ("__", "checkpoint_", "run_id")
-"""How the keys of ``configurable`` begin that LangGraph and Cleancut set."""
+"""Prefixes of the ``configurable`` keys that LangGraph and Cleancut set."""
 ENCLOSING_TASK: Final[ContextVar[Any]] = ContextVar("cleancut enclosing task", default=None)
 """The task of the node whose function is running."""
 
@@ -99,7 +99,7 @@ def prepare_inner_graph(loop: Any, run: Running) -> None:
 
 
 async def name_of_task(caller: Caller, task: Any) -> str:
-    """Of a task of the functional API, which LangGraph numbers, too. "": it is another task, or known by its number."""
+    """Name a task of the functional API by its input. Returns "" for other tasks, and in runs of old releases."""
     if task.path[-1] is not True or caller.run.stored:
         return ""
     with caller.ctx.lane(str(task.path)):  # the threads of such tasks begin in any order

@@ -24,7 +24,7 @@ from participant import Rejected
 
 log = logging.getLogger("cleancut.langgraph")
 Outcome = tuple[str, Any]
-"""How an attempt ended (value, parent, interrupt, invalid or unusable), and with what."""
+"""An attempt's status (value, parent, interrupt, invalid or unusable), and its payload."""
 QUESTIONS: Final = ("interrupt", "invalid")
 """The outcomes after which a person is asked."""
 _UNUSABLE: Final = (TypeError, ValueError, LookupError, AttributeError)
@@ -32,7 +32,7 @@ _UNUSABLE: Final = (TypeError, ValueError, LookupError, AttributeError)
 
 
 class _Subgraphs(Local):
-    """Lives as long as one node or tool runs. If that runs again, its subgraphs start anew, and find their steps."""
+    """In-memory subgraph checkpoints for one node or tool call. After a crash, subgraphs replay from their steps."""
 
     async def aget_tuple(self, config: Any) -> Any:
         if keys.NS_END not in (ns := config[keys.CONF]["checkpoint_ns"]):
@@ -68,22 +68,22 @@ class Interrupts:
         """Whether the next attempt resumes subgraphs from checkpoints that exist only in memory."""
         return bool(self._saver.thread.checkpoints)
 
-    def checked(self, how: str, what: Any) -> Outcome:
+    def checked(self, status: str, payload: Any) -> Outcome:
         """Blame an error on the last answer, unless the person has given the same answer before."""
-        if how != "unusable":
-            return how, what
+        if status != "unusable":
+            return status, payload
         if not self._answers or self._answers[-1] in self._refused:
-            raise what
-        return "invalid", repr(what)
+            raise payload
+        return "invalid", repr(payload)
 
-    async def ask(self, how: str, what: Any) -> None:
+    async def ask(self, status: str, payload: Any) -> None:
         """Wait for an answer after one of the `QUESTIONS` outcomes."""
-        if how == "invalid":
+        if status == "invalid":
             agent = self._caller.ctx.self_id
-            log.warning("agent %s: an answer does not fit, so the question is asked again: %s", agent, what)
+            log.warning("agent %s: an answer does not fit, so the question is asked again: %s", agent, payload)
             self._refused.append(self._answers.pop())
         else:
-            self._question = what
+            self._question = payload
             self._refused = []
         self._answers.append(await self._caller.ask(self._question))
         self._part.notes.append(ANSWERED)
@@ -91,7 +91,7 @@ class Interrupts:
 
 
 async def outcome_of(caller: Caller, work: Callable[[], Any], given: dict[str, Any], part: Part) -> Outcome:
-    """LangGraph steers with exceptions. They are no failures, so they are recorded as results."""
+    """Run `work`. LangGraph's control-flow exceptions are not failures, so they are returned as outcomes."""
     try:
         return "value", await caller.wait(work())
     except ParentCommand as command:  # the ids of tasks in its address differ from run to run
@@ -101,7 +101,7 @@ async def outcome_of(caller: Caller, work: Callable[[], Any], given: dict[str, A
         if pad and pad.interrupt_counter() > len(pad.resume) and interrupt.args[0]:
             return "interrupt", caller.run.question(interrupt.args[0][0])
         raise Rejected(
-            "a subgraph has stopped where it cannot go on. In a subgraph, use interrupt() in place of interrupt_before "
+            "a subgraph has stopped where it cannot resume. In a subgraph, use interrupt() instead of interrupt_before "
             "and interrupt_after"
         ) from None
     except Exception as error:

@@ -1,4 +1,4 @@
-"""Runs a request to a LangChain model as a step, and streams its words where that changes no result."""
+"""Runs a request to a LangChain model as a step, and streams its text if that does not change the result."""
 
 # ruff: noqa: ANN401 - the values of any graph
 
@@ -31,7 +31,7 @@ from cleancut.langgraph.values import ref_of
 
 
 class _Words(BaseCallbackHandler):
-    """A model streams if a handler has the two ``tap`` methods."""
+    """Forwards streamed tokens. The two ``tap`` methods make LangChain request a stream."""
 
     run_inline = True
     tap_output_iter = tap_output_aiter = staticmethod(lambda _, output: output)
@@ -46,15 +46,16 @@ class _Words(BaseCallbackHandler):
 async def _model(
     caller: Caller, model: Any, asked: list[Any], tags: Any, request: Callable[[Any], Awaitable[Any]]
 ) -> Any:
-    """`asked` has the messages, or whatever else the model is given. `request` gets a function that shows words."""
-    speaker, live = caller.run.part.begin("").path, []
+    """Run `request` as a step, passing it a function that streams text. `asked` is the model's input."""
+    speaker = caller.run.part.begin("").path
+    live = []
 
     async def work() -> bytes:
         run = caller.run
         RUNNING.set(Running(None, run.serde, run.rules, run.loop, question=run.question, in_model=True))
-        heard = run.streams and TAG_NOSTREAM not in tags
+        is_streamed = run.streams and TAG_NOSTREAM not in tags
         with (
-            adapters.showing(speaker) if heard else nullcontext(id) as show,
+            adapters.showing(speaker) if is_streamed else nullcontext(id) as show,
             in_client(model),
             adapters.aside(),
             nested_runs(run.rules),
@@ -62,19 +63,20 @@ async def _model(
             live.append(await request(show))
         return caller.whole.dump(live[-1])
 
-    about: object = (
-        None if caller.blocks else str(caller.ctx.uuid())
-    )  # later UUIDs of the lane rest on this one being drawn
+    # Generate this UUID even if it is replaced below, since the lane's later UUIDs depend on it.
+    about: object = None if caller.blocks else str(caller.ctx.uuid())
     # Threads may share a lane, so there the whole prompt must tell requests apart.
-    whole = repr([getattr(each, "content", each) for each in asked]) if caller.blocks else ""
+    full_prompt = repr([getattr(message, "content", message) for message in asked]) if caller.blocks else ""
     stay_awake_in_step()
     if not caller.run.stored:
-        which = vars(model).get("model_name") or vars(model).get("model")
-        about = input_of(asked[-1:], which, caller.run.part.answers, whole or asked, subject=asked, whole=caller.blocks)
+        model_name = vars(model).get("model_name") or vars(model).get("model")
+        about = input_of(
+            asked[-1:], model_name, caller.run.part.answers, full_prompt or asked, subject=asked, whole=caller.blocks
+        )
     elif caller.blocks:
-        about = ref_of(whole.encode()).hex()
-    new = itertools.takewhile(lambda each: isinstance(each, HumanMessage | ToolMessage), reversed(asked))
-    words = "\n".join([each.text for each in new][::-1]) if not caller.run.may_encrypt else ""
+        about = ref_of(full_prompt.encode()).hex()
+    new = itertools.takewhile(lambda message: isinstance(message, HumanMessage | ToolMessage), reversed(asked))
+    words = "\n".join([message.text for message in new][::-1]) if not caller.run.may_encrypt else ""
     step = adapters.model_step_blocking if caller.blocks else adapters.model_step
     result = await caller.wait(step(caller.function(work), about=about, asked=words, retry=None))
     return live[-1] if live else caller.whole.load(result)
@@ -93,9 +95,9 @@ def _report(meter: Meter, answers: list[Any]) -> None:
 
 def _as_invoked(message: Any) -> None:
     """Give Anthropic's streamed answer the content that `invoke` gives."""
-    for block in (each for each in message.content if isinstance(each, dict)):
+    for block in (part for part in message.content if isinstance(part, dict)):
         block.pop("index", None)
-        with suppress(KeyError, ValueError):  # it is no call, or was cut short
+        with suppress(KeyError, ValueError):  # not a tool call, or truncated
             block["input"] = json.loads(block["partial_json"] or "{}")
             del block["partial_json"]
     match message.content:
@@ -113,7 +115,7 @@ def _stream_is_equivalent(model: Any, settings: dict[str, Any], *, blocks: bool)
 
 
 async def _request(caller: Caller, model: Any, invoke: Callable[..., Any], settings: dict[str, Any], show: Any) -> Any:
-    """Make the request of ``model.invoke``. `show` is `id` if nobody is to see its words."""
+    """Send the request of ``model.invoke``. `show` is the builtin `id` (a no-op) if the text is not streamed."""
     listening = settings
     manager = copy.copy(settings.get("run_manager"))
     if manager is not None and show is not id:
@@ -169,13 +171,14 @@ async def stream_chunks(
     """Replaces ``model.stream``. Returns all chunks."""
 
     async def request(show: Any) -> Any:
-        found, chunks = [], inner(model, input, config, **more)
+        received = []
+        chunks = inner(model, input, config, **more)
         with metered() as meter:
             while (chunk := next(chunks, None) if caller.blocks else await anext(chunks, None)) is not None:
-                found.append(chunk)
+                received.append(chunk)
                 show(str(chunk.text))
-        _report(meter, found)
-        return found
+        _report(meter, received)
+        return received
 
     tags = [*ensure_config(config)["tags"], *(model.tags or ())]
     return await _model(caller, model, pinned.prompt_messages(model, input), tags, request)

@@ -2,6 +2,8 @@
 
 Its result is ``[command, writes, blobs, held sends, *notes]``. If the node interrupts, the result is a dict with the
 question, and the attempt after the answer is another step. So waiting for an answer never reruns the node.
+
+*Notes* are transcript updates (`cleancut.langgraph.memory`). A *lane* names a concurrent task for replay.
 """
 
 # ruff: noqa: ANN401, TC002 - the values of any graph, and names for help()
@@ -80,12 +82,12 @@ class _Node:
                 await self._caller.wait(self._invoke())
             if not pinned.ensure_message_ids:
                 assign_ids(self._channels, task.writes, self._conf.get("run_id") if self._outermost else None)
-        where, place = await self._place()
-        with self._caller.ctx.lane(f"{where} {place}"):
+        lane_prefix, position = await self._place()
+        with self._caller.ctx.lane(f"{lane_prefix} {position}"):
             notes = []
             if not only_input:
                 await self._breakpoint("before")
-                notes = await self._steps(place)
+                notes = await self._steps(position)
             if task.name != START or (self._outermost and not run.input_is_noted):
                 writes = [*task.writes, *(pinned.updates_of(self._parent_command) if self._parent_command else ())]
                 notes += add_notes(notes_of(writes, self._channels, run.state, run.recent, users=self._outermost))
@@ -101,11 +103,11 @@ class _Node:
         if name := await name_of_task(self._caller, task):
             return task.name, [name]
         namespace = self._conf["checkpoint_ns"]
-        place = [str(task.path), self._conf[keys.CONFIG_KEY_SCRATCHPAD].step if keys.NS_SEP in namespace else 0]
+        position = [str(task.path), self._conf[keys.CONFIG_KEY_SCRATCHPAD].step if keys.NS_SEP in namespace else 0]
         graph = self._conf.get(INNER_GRAPH)
         if graph and (name := await graph.name(self._caller, task)):
-            return task.name, [*place, name]
-        return re.sub(r":[0-9a-f-]{36}", "", namespace), place
+            return task.name, [*position, name]
+        return re.sub(r":[0-9a-f-]{36}", "", namespace), position
 
     async def _breakpoint(self, when: str) -> None:
         """Ask for approval if ``interrupt_before`` or ``interrupt_after`` names this node."""
@@ -118,16 +120,16 @@ class _Node:
             reason = getattr(answer, "reason", "")
             raise Rejected(f"the graph was stopped {when} its node {name}" + (f": {reason}" if reason else ""))
 
-    async def _steps(self, place: list[Any]) -> list[Any]:
+    async def _steps(self, position: list[Any]) -> list[Any]:
         """Run or replay the node to its end, and return its notes."""
         run = self._run
         sends = []
-        result = await self._step(place)
+        result = await self._step(position)
         while isinstance(result, dict):
             sends += result["sends"]
             self._part.notes = self._restore(result["notes"])
             await self._interrupts.ask(*result["outcome"])
-            result = await self._step([*place, self._part.answers])
+            result = await self._step([*position, self._part.answers])
         command, writes, blobs, held, *notes = result
         self._caller.release([*sends, *held])
         for _, ref in writes:
@@ -151,10 +153,10 @@ class _Node:
     def _recorder(self) -> StreamRecorder:
         return StreamRecorder(self._task.config, self._run.serde, f"node {self._part.path}")
 
-    async def _step(self, place: list[Any]) -> Any:
+    async def _step(self, position: list[Any]) -> Any:
         self._replayed = True
         try:
-            return await self._record(f"node {ascii(self._task.name)[1:-1][:100]}", self._body, place)
+            return await self._record(f"node {ascii(self._task.name)[1:-1][:100]}", self._body, position)
         except Exception as error:
             notes = detached(error)
             if notes and notes[-1][0] == _WRITES:
@@ -189,9 +191,9 @@ class _Node:
         recorder = self._recorder()
         try:
             with recorder.recording():
-                how, what = await self._attempt()
-                if how in QUESTIONS and self._must_wait_inside():
-                    how, what = await self._wait_inside(how, what)
+                status, payload = await self._attempt()
+                if status in QUESTIONS and self._must_wait_inside():
+                    status, payload = await self._wait_inside(status, payload)
         except Exception as error:
             attach(error, self._notes_of_failure())
             raise
@@ -199,16 +201,16 @@ class _Node:
         notes = [*part.notes]
         if stream := recorder.record():
             notes.append([_STREAM, "", stream])
-        if how in QUESTIONS:
-            return {"outcome": [how, plain(what)], "sends": part.settled, "notes": notes}
+        if status in QUESTIONS:
+            return {"outcome": [status, plain(payload)], "sends": part.settled, "notes": notes}
         assign_ids(self._channels, writes)
         # A subgraph writes the whole conversation. The result need not repeat what the state has.
         long = any(isinstance(value, list | dict) and len(value) > _FEW for _, value in writes)
         values = Values(run.serde, reach(run.refs.values(), run.blobs)[0] if long else {})
         command = b""
-        if how == "parent":
-            self._parent_command = what
-            command = kept(values, what, self._channels, f"the command of node {self._task.name}")
+        if status == "parent":
+            self._parent_command = payload
+            command = kept(values, payload, self._channels, f"the command of node {self._task.name}")
         return [command, *packed(values, writes, self._channels), part.held, *notes]
 
     async def _attempt(self) -> Outcome:
@@ -220,13 +222,13 @@ class _Node:
         part.just_answered = False
         with self._watching_context(), setting(ENCLOSING_TASK, self._task), nested_runs(self._run.rules) as transcripts:
             try:
-                how, what = await outcome_of(self._caller, self._invoke, given, part)
+                status, payload = await outcome_of(self._caller, self._invoke, given, part)
             finally:
                 self._conf[keys.CONFIG_KEY_SEND] = self._write
                 part.notes += add_notes(notes_of_nested_runs(transcripts, f"{current().within} {part.answers}"))
-        if how == "unusable" and transcripts:  # asking again would repeat the tool calls of those runs
-            raise what
-        return self._interrupts.checked(how, what)
+        if status == "unusable" and transcripts:  # asking again would repeat the tool calls of those runs
+            raise payload
+        return self._interrupts.checked(status, payload)
 
     @contextmanager
     def _watching_context(self) -> Iterator[None]:
@@ -255,18 +257,18 @@ class _Node:
         positions = step.calls.asked if step.calls else ()
         return any(key or kind != "step" for kind, _, _, key in positions)
 
-    async def _wait_inside(self, how: str, what: Any) -> Outcome:
+    async def _wait_inside(self, status: str, payload: Any) -> Outcome:
         """Ask inside the step. A replay reruns the node, so each question is recorded: it may contain a fresh id."""
 
         async def question() -> Any:
-            return plain(what)
+            return plain(payload)
 
-        while how in QUESTIONS:
+        while status in QUESTIONS:
             with self._caller.ctx.lane("interrupts"):
                 recorded = await self._record("interrupt", question, self._part.answers)
-            await self._interrupts.ask(how, recorded)
-            how, what = await self._attempt()
-        return how, what
+            await self._interrupts.ask(status, recorded)
+            status, payload = await self._attempt()
+        return status, payload
 
     def _send(self, writes: Any) -> None:
         """Write to the state, and credit the writes to the tools that are running here."""

@@ -42,8 +42,10 @@ OUTCOME: Final = "langgraph outcome"
 async def run_tool(
     caller: Caller, inner: Callable[..., Any], tool: Any, tool_input: Any, *more: Any, **settings: Any
 ) -> Any:
-    """A tool's step has its outcome, what it has sent, and what it has written to the graph's state."""
-    config, call_id, run = ensure_config(settings.get("config")), settings.get("tool_call_id"), caller.run
+    """Replaces ``tool.run``. The step records the outcome, the buffered sends, and the writes to the graph's state."""
+    config = ensure_config(settings.get("config"))
+    call_id = settings.get("tool_call_id")
+    run = caller.run
     try:
         pinned.validate_arguments(tool, copy.copy(tool_input), call_id)
     except (TypeError, ValueError):  # the tool refuses these arguments, so it does nothing that could be in doubt
@@ -53,7 +55,9 @@ async def run_tool(
     step = functools.partial(tool_step_blocking if caller.blocks else tool_step, cut_off=rule, rules=run.rules)
     if not caller.blocks:
         step = functools.partial(step, in_thread=is_plain(function_of(tool)))
-    lane, part, text = call_id or str(caller.ctx.uuid()), run.part.begin(tool.name), as_json(arguments)
+    lane = call_id or str(caller.ctx.uuid())
+    part = run.part.begin(tool.name)
+    text = as_json(arguments)
     if not (call_id or run.stored):
         lane = (
             await Naming("call").name(
@@ -61,7 +65,8 @@ async def run_tool(
             )
             or lane
         )
-    noted, show = call_id or f"~{lane}", current().stream if run.streams else id
+    transcript_id = call_id or f"~{lane}"
+    show = current().stream if run.streams else id
     part.shares = shared_by(tool, run.channels)
 
     def write_again(writes: list[Any] | None) -> None:
@@ -75,19 +80,24 @@ async def run_tool(
 
         async def work() -> Any:
             await caller.enter(part, run.channels)
-            mine, part.sent = {**settings, "config": patch_configurable(config, given)}, []
+            call_settings = {**settings, "config": patch_configurable(config, given)}
+            part.sent = []
             live[:] = [None]
             try:
                 with recorder.recording():
-                    outcome = await outcome_of(caller, lambda: inner(tool, tool_input, *more, **mine), given, part)
+                    outcome = await outcome_of(
+                        caller, lambda: inner(tool, tool_input, *more, **call_settings), given, part
+                    )
             except Exception as error:
                 if part.sent:
                     attach(error, packed(Values(run.serde, {}), part.sent, run.channels))
                 raise
-            if not (ended := outcome[0] in {"value", "parent"}) and part.sent:  # it will write all that again
+            ended = outcome[0] in {"value", "parent"}
+            if not ended and part.sent:  # the attempt after the answer repeats these writes
                 writes = pinned.pending_writes_of(config)
-                stay = [each for each in writes if not any(each is own for own in part.sent or ())]
-                writes.clear(), writes.extend(stay)
+                others = [write for write in writes if not any(write is own for own in part.sent or ())]
+                writes.clear()
+                writes.extend(others)
             result: dict[str, Any] = {"sends": part.held if ended else []}
             result[OUTCOME] = kept(caller.whole, [*outcome], run.channels, f"the result of tool {tool.name}")
             if ended and part.sent:
@@ -99,55 +109,67 @@ async def run_tool(
 
         answers = tuple(given[keys.CONFIG_KEY_SCRATCHPAD].resume) if given else ()
         try:
-            with calling(noted, tool.name, text) as call, setting(ANSWERS, answers):
+            with calling(transcript_id, tool.name, text) as call, setting(ANSWERS, answers):
                 result = await caller.wait(step(tool.name, f"{lane} {number}", arguments, caller.function(work)))
         except Exception as error:
             written = detached(error)
             write_again(None if live else written)
             part.writes = part.sent or ()
             raise
-        if not (isinstance(result, dict) and OUTCOME in result):  # it was cut off, or a person has settled it
+        if not (isinstance(result, dict) and OUTCOME in result):  # it was interrupted, or an operator settled it
             return "value", pinned.tool_output(tool, result, call_id)
         caller.release(result["sends"])
         if not live:
             write_again(result.get("writes"))
             recorder.replay(result.get("stream", b""))
-        how, what = live[1] if live[:1] == [result[OUTCOME]] else loaded(caller.whole, result[OUTCOME])
-        call.begun = how in {"value", "parent"}
+        status, payload = live[1] if live[:1] == [result[OUTCOME]] else loaded(caller.whole, result[OUTCOME])
+        call.begun = status in {"value", "parent"}
         if call_id and call.begun and not live:
-            _address_to(call_id, what)
-        return how, what
+            _address_to(call_id, payload)
+        return status, payload
 
-    asked = adapters.current_transcript().find(noted)
-    notes = add_notes([] if asked and asked.arguments == text else [["call", noted, text, tool.name]])
+    asked = adapters.current_transcript().find(transcript_id)
+    notes = add_notes([] if asked and asked.arguments == text else [["call", transcript_id, text, tool.name]])
     show(Line("call", text, tool.name))
     with caller.ctx.lane(lane):
         interrupts = Interrupts(caller, config, part)
         while True:
-            how, what = await attempt(interrupts.next_attempt(), part.answers)
-            if how not in QUESTIONS:
+            status, payload = await attempt(interrupts.next_attempt(), part.answers)
+            if status not in QUESTIONS:
                 break
-            await interrupts.ask(how, what)
-    update = pinned.updates_of(what) if isinstance(what, Command) else [("messages", what)] if call_id else []
-    results = [each for each in notes_of(update, run.channels, run.state, run.recent) if each[:2] == ["result", noted]]
-    add_notes(results := results or [["result", noted, "" if isinstance(what, Command) else str(what), tool.name]])
-    notes = [*(notes and notes + results), ["made", noted, ""], *[ANSWERED] * (ANSWERED in part.notes)]
+            await interrupts.ask(status, payload)
+    if isinstance(payload, Command):
+        update = pinned.updates_of(payload)
+    elif call_id:
+        update = [("messages", payload)]
+    else:
+        update = []
+    results = [
+        note for note in notes_of(update, run.channels, run.state, run.recent) if note[:2] == ["result", transcript_id]
+    ]
+    if not results:
+        results = [["result", transcript_id, "" if isinstance(payload, Command) else str(payload), tool.name]]
+    add_notes(results)
+    notes = [*notes, *results] if notes else []
+    notes.append(["made", transcript_id, ""])
+    if ANSWERED in part.notes:
+        notes.append(ANSWERED)
     part.end([*(part.sent or ()), *update], notes)
-    if how == "parent":
-        raise ParentCommand(what)
-    if isinstance(what, ToolMessage):
-        show(Line("result", str(what.text), tool.name))
-    return what
+    if status == "parent":
+        raise ParentCommand(payload)
+    if isinstance(payload, ToolMessage):
+        show(Line("result", str(payload.text), tool.name))
+    return payload
 
 
 def _address_to(call_id: str, outcome: Any) -> None:
     """Make a recorded outcome answer this call. One that is reused after an undo has the id of the undone call."""
-    found: list[Any] = []
+    messages: list[Any] = []
     for part in outcome if isinstance(outcome, list) else [outcome]:
         values = [value for _, value in pinned.updates_of(part)] if isinstance(part, Command) else [part]
         for value in values:
-            found += value if isinstance(value, list) else [value]
-    results = [vars(item) if isinstance(item, ToolMessage) else item for item in found]
+            messages += value if isinstance(value, list) else [value]
+    results = [vars(item) if isinstance(item, ToolMessage) else item for item in messages]
     results = [fields for fields in results if isinstance(fields, dict) and "tool_call_id" in fields]
     if results and all(fields["tool_call_id"] != call_id for fields in results):
         results[-1]["tool_call_id"] = call_id
