@@ -1,4 +1,4 @@
-"""When certificates end, for ``coordinator --check`` and ``doctor``."""
+"""Certificate expiry checks for ``coordinator --check`` and ``doctor``."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ RENEW: Final = "run `cleancut keys renew FOLDER` where tls/ca.key is, copy the .
 
 
 class Validity(NamedTuple):
-    """Of one certificate; times are Unix seconds."""
+    """A certificate's validity period, in Unix seconds."""
 
     name: str
     begins: float
@@ -31,11 +31,14 @@ class Validity(NamedTuple):
         return self.begins <= now < self.ends
 
     def needs_care(self, now: float) -> bool:
-        """Whether it is not valid, or ends soon. Short-lived ones are usually renewed when a third of their time is left."""
+        """Whether it is invalid or expires soon.
+
+        Short-lived certificates are usually renewed with a third of their lifetime left, so the threshold is a quarter.
+        """
         return not self.holds(now) or self.ends - now < min(SOON_DAYS * _DAY, (self.ends - self.begins) / 4)
 
     def sentence(self, now: float) -> str:
-        """For people."""
+        """Describe the expiry for operators."""
         if now < self.begins:
             return f"{self.name} is not valid before {_day(self.begins)}; is the clock right?"
         if now >= self.ends:
@@ -49,7 +52,7 @@ def _day(moment: float) -> str:
 
 
 def of_file(setting: str, path: Path, *, authorities: bool = False) -> Validity:
-    """A chain ends with its first certificate that ends, a list of authorities with its last.
+    """Read a PEM file's validity. A chain has its earliest expiry, and a list of authorities its latest.
 
     Raises:
         ConfigError: The file is missing, or holds no certificate.
@@ -57,27 +60,27 @@ def of_file(setting: str, path: Path, *, authorities: bool = False) -> Validity:
     from cryptography import x509
 
     try:
-        found = x509.load_pem_x509_certificates(read_small(path))
+        certificates = x509.load_pem_x509_certificates(read_small(path))
     except OSError as error:
         raise ConfigError(setting, f"{path} cannot be read: {error.strerror}") from None
     except ValueError:
         raise ConfigError(setting, f"{path} holds no certificate in PEM") from None
-    one = (max if authorities else min)(found, key=lambda each: each.not_valid_after_utc)
-    return Validity(str(path), one.not_valid_before_utc.timestamp(), one.not_valid_after_utc.timestamp())
+    deciding = (max if authorities else min)(certificates, key=lambda certificate: certificate.not_valid_after_utc)
+    return Validity(str(path), deciding.not_valid_before_utc.timestamp(), deciding.not_valid_after_utc.timestamp())
 
 
 def of_coordinator(config: CoordinatorConfig) -> list[Validity]:
-    """Those that the settings name, as far as they are there. Raises as `of_file`."""
-    found = []
+    """Return the validity of each configured certificate file that exists. Raises like `of_file`."""
+    validities = []
     for table, files in (("tls", config.tls), ("http_tls", config.http_tls)):
         for key, path in () if files is None else (("cert", files.cert), ("ca", files.ca)):
             if path is not None and path.exists():
-                found.append(of_file(f"{table}.{key}", path, authorities=key == "ca"))
-    return list(dict.fromkeys(found))
+                validities.append(of_file(f"{table}.{key}", path, authorities=key == "ca"))
+    return list(dict.fromkeys(validities))
 
 
 def judged(certificates: Iterable[Validity], now: float) -> tuple[bool, str]:
-    """Whether all are fine; and a sentence on those that are not, or else on the one that ends first."""
-    ordered = sorted(certificates, key=lambda each: each.ends)
-    wrong = [each for each in ordered if each.needs_care(now)]
-    return not wrong, "; ".join(each.sentence(now) for each in wrong or ordered[:1])
+    """Return whether all certificates are fine, and a description of the bad ones or else the next to expire."""
+    ordered = sorted(certificates, key=lambda validity: validity.ends)
+    wrong = [validity for validity in ordered if validity.needs_care(now)]
+    return not wrong, "; ".join(validity.sentence(now) for validity in wrong or ordered[:1])

@@ -2,8 +2,8 @@
 
 The authority's key is needed only to make certificates: store it away from the coordinators. The common name of a
 coordinator's certificate is the coordinator's id, by which the others know it. The certificate also lists the
-coordinator's hosts, for people and for tools that look at them. If the id was removed from the group before, the subject says how often, as
-its generation qualifier.
+coordinator's hosts, for operators and tools. If the id was ever removed from the group, the subject's generation
+qualifier holds the number of removals.
 
 Files in the folder: ``ca.pem``, ``ca.key``, and ``<id>.pem``, ``<id>.key`` for each coordinator. A coordinator needs
 ``ca.pem`` and its own two, nothing else.
@@ -71,7 +71,7 @@ def make_certificates(
 
 
 def renew_certificates(folder: Path) -> list[Path]:
-    """Sign the authority's certificate and those that it has issued again, with a new end. Returns their files.
+    """Re-sign the authority's certificate and those it has issued, with a new expiry. Return their files.
 
     Raises:
         ConfigError: The authority is not in the folder, or a file cannot be read or written.
@@ -87,7 +87,7 @@ def renew_certificates(folder: Path) -> list[Path]:
                 old = x509.load_pem_x509_certificate(read_small(path))
                 old.verify_directly_issued_by(authority)
             except (ValueError, TypeError, InvalidSignature):
-                raise ConfigError("keys", f"{path} is no certificate that ca.pem has issued; move it away") from None
+                raise ConfigError("keys", f"{path} is not a certificate that ca.pem has issued; move it away") from None
             builder = _builder(old.subject, old.issuer, old, now)
             for extension in old.extensions:
                 builder = builder.add_extension(extension.value, critical=extension.critical)
@@ -99,7 +99,7 @@ def renew_certificates(folder: Path) -> list[Path]:
 
 
 def generation_in(folder: Path, name: str) -> int:
-    """That of the folder's certificate for this id; 0 if it has none."""
+    """Return the generation of the folder's certificate for this id, or 0 if it has none."""
     from cryptography import x509
 
     try:
@@ -167,7 +167,9 @@ def _authority(folder: Path, cluster: str, now: datetime.datetime) -> tuple[x509
             certificate = x509.load_pem_x509_certificate(read_small(folder / "ca.pem"))
             key = serialization.load_pem_private_key(read_small(folder / "ca.key"), password=None)
         except (ValueError, TypeError):
-            raise ConfigError("keys", f"ca.pem or ca.key in {folder} is not what this program made") from None
+            raise ConfigError(
+                "keys", f"ca.pem or ca.key in {folder} is damaged or was not created by Cleancut"
+            ) from None
         if not isinstance(key, EllipticCurvePrivateKey):
             raise ConfigError("keys", f"{folder / 'ca.key'} is not a key that this program made")
         return certificate, key

@@ -1,9 +1,8 @@
-"""Settings of one coordinator: one frozen class, and the three places that they come from.
+"""A coordinator's settings, loaded from a TOML file, ``CLEANCUT_*`` environment variables and flags.
 
-The places are the TOML file, ``CLEANCUT_*`` in the environment, and flags. A later one wins over an earlier one. An
-unknown key is an error that names the file, the key and the nearest key that exists, so that no typo turns into a
-default. Paths in a file are relative to the file. A secret is never a setting, only the name of its file is, so the class
-can be printed.
+Later sources override earlier ones. An unknown key is an error that suggests the closest valid one, so a typo never
+falls back to a default. Paths in a file are relative to that file. Secrets are referenced only by file name, so the
+settings are safe to print.
 """
 
 from __future__ import annotations
@@ -46,9 +45,14 @@ TIMINGS: Final = ("normal", "slow")
 LOG_LEVELS: Final = ("debug", "info", "warning", "error")
 ENV_PREFIX: Final = "CLEANCUT_"
 _ENV_OF_OTHERS: Final = (
-    "CLEANCUT_COORDINATORS", "CLEANCUT_TOKEN_FILE", "CLEANCUT_DIR", "CLEANCUT_CA", "CLEANCUT_FAILPOINTS", "CLEANCUT_ALLOW_FAILPOINTS",
-)  # fmt: skip
-"""Variables of the command line or of tests. They are no settings of a coordinator, and no misspelt ones."""
+    "CLEANCUT_COORDINATORS",
+    "CLEANCUT_TOKEN_FILE",
+    "CLEANCUT_DIR",
+    "CLEANCUT_CA",
+    "CLEANCUT_FAILPOINTS",
+    "CLEANCUT_ALLOW_FAILPOINTS",
+)
+"""Variables used by the CLI or by tests, which must not be reported as misspelled settings."""
 
 
 class Address(NamedTuple):
@@ -95,14 +99,15 @@ class TlsConfig:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class HttpTlsConfig:
-    """Files with which the API speaks HTTPS; all coordinators of a group do, or none."""
+    """The API's HTTPS files. Either all coordinators of a group use HTTPS, or none does."""
 
     cert: Path
     """Certificate for the hosts under which the API is addressed; with its chain, if it has one."""
     key: Path
     """Its private key."""
     ca: Path | None = None
-    """Authority that has signed the other coordinators' certificates. Without it: the one of `[tls]`, else what this machine trusts."""
+    """Authority that has signed the other coordinators' certificates. Without it: the one of `[tls]`, else what this
+    machine trusts."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -116,47 +121,50 @@ class CoordinatorConfig:
     data_dir: Path
     """Folder of this coordinator alone, for its part of the replicated log."""
     store: str
-    """Where epochs are kept: a folder, ``s3://bucket/prefix`` or another store's URL. All coordinators and participants share it."""
+    """Where epochs are kept: a folder, ``s3://bucket/prefix`` or another store's URL. All coordinators and participants
+    share it."""
     http: Address = HTTP_DEFAULT
     """Where the API listens. Port 0 takes a free one, for a single coordinator."""
     raft: Address = RAFT_DEFAULT
     """Where the other coordinators connect. A single coordinator does not use it."""
     peers: Mapping[str, PeerConfig] = field(default_factory=dict)
-    """All coordinators of the group at its first start, by id. This one may be named, too, if the others reach it under other addresses than it listens on.
-    As a variable or flag: ``c1=host:raftport:httpport,c2=...``."""
+    """All coordinators of the group at its first start, by id. This one may be named, too, if the others reach it under
+    other addresses than it listens on. As a variable or flag: ``c1=host:raftport:httpport,c2=...``."""
     secret_file: Path
     """File with the cluster's secret, which all keys and tokens are derived from."""
     tls: TlsConfig | None = None
     """Certificates for the connections between coordinators. Required if there is more than one."""
     http_tls: HttpTlsConfig | None = None
-    """Certificates with which the API speaks HTTPS. Required if `http` is not on loopback, unless `allow_plain_http` is set."""
+    """Certificates with which the API speaks HTTPS. Required if `http` is not on loopback, unless `allow_plain_http` is
+    set."""
     allow_plain_http: bool = False
-    """Let the API speak plain HTTP beyond loopback. Tokens and state can then be read on the way: only for private networks, and behind
-    a proxy that adds TLS."""
+    """Let the API speak plain HTTP beyond loopback. Tokens and state can then be read on the way: only for private
+    networks, and behind a proxy that adds TLS."""
     policy: PolicySettings = POLICY_DEFAULT
-    """When epochs are taken, and what follows a crash. Only a new cluster begins with it; later changes win."""
+    """The initial policy of a new cluster: when epochs are taken, and what follows a crash. Later changes win."""
     retention: Retention | None = None
     """The ``keep_...`` settings of the table ``policy``; None: it has none."""
     timing: str = "normal"
-    """Timeouts between coordinators: ``normal``, or ``slow`` for loaded machines and long lines."""
+    """Timeouts between coordinators: ``normal``, or ``slow`` for loaded machines and high-latency networks."""
     rejoin: bool = False
-    """Set it if this coordinator's folder was lost while the others run. It then takes everything from them before it votes. It does
-    nothing if the folder holds anything. Never set it at the first start of a group: all would wait for each other."""
+    """Set this if the coordinator's folder was lost while the others are running. It then catches up before it votes.
+    Ignored unless the folder is empty. Never set it at a group's first start: all would wait for each other."""
     join: bool = False
-    """This coordinator comes into a running group by `cleancut coordinators add`, which sets this. It never founds a group; `peers` only
-    says where it finds one. Leave it set."""
+    """Set by `cleancut coordinators add`: this coordinator joins a running group and never creates one. `peers` only
+    says where to find the group. Leave it set."""
     lease_ms: int = 0
     """Overrides the policy's `silence_timeout_ms` while this coordinator leads. At least 1000; 0: no override."""
     fences: Mapping[str, str] = field(default_factory=dict)
-    """Sinks that must know of a rollback before the first agent is restored, so that they refuse processes of before. Name -> place:
-    ``file:/path`` of a `FileSink`, ``sqlite:/path#sink`` of a `SqlSink`, or a URL that takes ``PUT {"incarnation": n}``. The same at
-    all coordinators. As a variable: ``name=place,name=place``."""
+    """Sinks that are notified of a rollback before any agent is restored, so that they reject stale processes. Name ->
+    location: ``file:/path`` of a `FileSink`, ``sqlite:/path#sink`` of a `SqlSink`, or a URL that accepts
+    ``PUT {"incarnation": n}``. Must match on all coordinators. As a variable: ``name=location,name=location``."""
     hosts: tuple[str, ...] = ()
     """Further host names under which the API may be addressed. Requests for other names are refused."""
     log_json: bool = False
     """One JSON document per log line instead of text."""
     log_level: str = "info"
-    """``debug`` logs each phase of each epoch; ``info`` orders, and who comes and goes; ``warning`` and ``error`` only trouble."""
+    """``debug`` logs every epoch phase; ``info`` commands and membership changes; ``warning`` and ``error`` only
+    problems."""
 
     def __post_init__(self) -> None:
         check_name("id", self.id)
@@ -174,7 +182,8 @@ class CoordinatorConfig:
             raise ConfigError(
                 "http",
                 f"{self.http} is not on loopback, and without TLS tokens would cross the network in the clear: set "
-                "[http_tls] cert and key (`cleancut keys init` makes them), or allow_plain_http = true on a private network",
+                "[http_tls] cert and key (`cleancut keys init` makes them), "
+                "or allow_plain_http = true on a private network",
             )
         for name in self.peers:
             check_name("coordinator", name)
@@ -186,12 +195,14 @@ class CoordinatorConfig:
     def _check_group(self) -> None:
         members = sorted({self.id, *self.peers})
         if len(members) > COORDINATORS_MAX:
-            raise ConfigError("peers", f"{len(members)} coordinators; at most {COORDINATORS_MAX} form a group")
+            raise ConfigError(
+                "peers", f"{len(members)} coordinators; at most {COORDINATORS_MAX} are allowed in a group"
+            )
         if len(members) == 1:
             if self.rejoin or self.join:
                 raise ConfigError(
                     "join" if self.join else "rejoin",
-                    "needs peers: a coordinator alone has nobody to take its data from",
+                    "needs peers: a single coordinator has no other to copy the data from",
                 )
             return
         if self.tls is None:
@@ -203,12 +214,12 @@ class CoordinatorConfig:
         seen: dict[Address, str] = {}
         for name in members:
             peer = self.member(name)
-            for what, address in (("raft", peer.raft), ("http", peer.http)):
+            for endpoint, address in (("raft", peer.raft), ("http", peer.http)):
                 if address.port == 0:
-                    raise ConfigError(f"peers.{name}.{what}", f"{address} has port 0; others must know the port")
+                    raise ConfigError(f"peers.{name}.{endpoint}", f"{address} has port 0; others must know the port")
                 if address in seen:
-                    raise ConfigError(f"peers.{name}.{what}", f"{address} is also {seen[address]}")
-                seen[address] = f"{name}'s {what}"
+                    raise ConfigError(f"peers.{name}.{endpoint}", f"{address} is also {seen[address]}")
+                seen[address] = f"{name}'s {endpoint}"
 
     @property
     def members(self) -> tuple[CoordinatorId, ...]:
@@ -228,18 +239,31 @@ class CoordinatorConfig:
 # --- reading --------------------------------------------------------------------------------------------------------
 
 _SIMPLE: Final = (
-    "id", "cluster", "data_dir", "store", "http", "raft", "secret_file", "timing", "lease_ms", "hosts", "log_json",
-    "allow_plain_http", "rejoin", "join", "log_level",
-)  # fmt: skip
+    "id",
+    "cluster",
+    "data_dir",
+    "store",
+    "http",
+    "raft",
+    "secret_file",
+    "timing",
+    "lease_ms",
+    "hosts",
+    "log_json",
+    "allow_plain_http",
+    "rejoin",
+    "join",
+    "log_level",
+)
 _TABLES: Final[dict[str, tuple[str, ...]]] = {
-    "tls": tuple(each.name for each in fields(TlsConfig)),
-    "http_tls": tuple(each.name for each in fields(HttpTlsConfig)),
+    "tls": tuple(setting.name for setting in fields(TlsConfig)),
+    "http_tls": tuple(setting.name for setting in fields(HttpTlsConfig)),
     "policy": (*POLICY_DEFAULT.document(), *DEFAULT.document()),
 }
 _CHOICES: Final = {"timing": TIMINGS, "log_level": LOG_LEVELS}
 _DEPTH_MAX: Final = 16
 _DOTS_MAX: Final = 1_000
-"""In one line of a file."""
+"""The limit on dots in one line of a file."""
 _PATHS: Final = ("data_dir", "secret_file")
 
 
@@ -258,7 +282,7 @@ def load_config(
         flags: Same keys as the file; dotted for tables (``policy.interval_ms``). None values are not set.
 
     Raises:
-        ConfigError: With the place (file, variable, flag), the key and what would be right.
+        ConfigError: Names the source (file, variable or flag), the key, and what is expected.
     """
     merged: dict[str, Any] = {}
     if path is not None:
@@ -299,8 +323,8 @@ def _read_toml(path: Path) -> dict[str, Any]:
     text = read_text_file(path)
     import tomllib
 
-    too_deep = ConfigError(str(path), f"is nested more than {_DEPTH_MAX} levels deep, and no setting is")
-    too_long = ConfigError(str(path), "has a number of more than 64 bits, and no setting takes one")
+    too_deep = ConfigError(str(path), f"is nested more than {_DEPTH_MAX} levels deep, which is not supported")
+    too_long = ConfigError(str(path), "has a number of more than 64 bits, which is not supported")
     # The parser needs memory for the square of a dotted key's length.
     if any(line.count(".") > _DOTS_MAX and not line.lstrip().startswith("#") for line in text.split("\n")):
         raise too_deep
@@ -318,7 +342,7 @@ def _read_toml(path: Path) -> dict[str, Any]:
     for _ in range(_DEPTH_MAX + 1):
         if any(isinstance(value, int) and value.bit_length() > 64 for value in level):
             raise too_long
-        holders = [each.values() if isinstance(each, dict) else each for each in level if isinstance(each, dict | list)]
+        holders = [item.values() if isinstance(item, dict) else item for item in level if isinstance(item, dict | list)]
         level = [value for holder in holders for value in holder]
     if level:
         raise too_deep
@@ -338,16 +362,16 @@ def _toml_hint(text: str, error: str) -> str:
     return ""
 
 
-def _table(value: object, place: str, name: str) -> dict[str, Any]:
+def _table(value: object, source: str, name: str) -> dict[str, Any]:
     if not isinstance(value, dict):
-        raise ConfigError(f"{place}: {name}", "must be a table")
+        raise ConfigError(f"{source}: {name}", "must be a table")
     return value
 
 
-def _check_keys(found: Iterable[str], known: tuple[str, ...], place: str, prefix: str) -> None:
-    for key in found:
+def _check_keys(keys: Iterable[str], known: tuple[str, ...], source: str, prefix: str) -> None:
+    for key in keys:
         if key not in known:
-            raise ConfigError(f"{place}: {prefix}{key}", f"no such setting{_nearest(key, known)}")
+            raise ConfigError(f"{source}: {prefix}{key}", f"no such setting{_nearest(key, known)}")
 
 
 def _nearest(key: str, known: tuple[str, ...]) -> str:
@@ -366,7 +390,7 @@ def _env_names() -> dict[str, tuple[str, str]]:
 
 def _from_env(env: Mapping[str, str]) -> dict[str, Any]:
     names = _env_names()
-    found: dict[str, Any] = {}
+    settings: dict[str, Any] = {}
     for variable in sorted(env):
         if not variable.startswith(ENV_PREFIX) or variable in _ENV_OF_OTHERS or not bare(env[variable]):
             continue
@@ -379,20 +403,20 @@ def _from_env(env: Mapping[str, str]) -> dict[str, Any]:
                 raise ConfigError(variable, f"no such variable; did you mean {near[0]}?")
             continue
         table, key = names[variable]
-        (found.setdefault(table, {}) if table else found)[key] = env[variable]
-    return found
+        (settings.setdefault(table, {}) if table else settings)[key] = env[variable]
+    return settings
 
 
 def _from_flags(flags: Mapping[str, object]) -> dict[str, Any]:
-    found: dict[str, Any] = {}
+    settings: dict[str, Any] = {}
     for flag, value in flags.items():
         if value is None:
             continue
         table, dot, key = flag.partition(".")
         known = _TABLES.get(table, ()) if dot else (*_SIMPLE, *_TABLES, "peers", "fences")
         _check_keys([key if dot else flag], known, "flag", f"{table}." if dot else "")
-        (found.setdefault(table, {}) if dot else found)[key if dot else flag] = value
-    return found
+        (settings.setdefault(table, {}) if dot else settings)[key if dot else flag] = value
+    return settings
 
 
 def _merge(into: dict[str, Any], update: Mapping[str, Any]) -> None:
@@ -404,9 +428,9 @@ def _merge(into: dict[str, Any], update: Mapping[str, Any]) -> None:
 
 
 def _build(merged: Mapping[str, Any]) -> CoordinatorConfig:
-    for each in fields(CoordinatorConfig):
-        if each.name not in merged and each.default is MISSING and each.default_factory is MISSING:
-            raise ConfigError(each.name, "is not set")
+    for setting in fields(CoordinatorConfig):
+        if setting.name not in merged and setting.default is MISSING and setting.default_factory is MISSING:
+            raise ConfigError(setting.name, "is not set")
     given: dict[str, Any] = {}
     for key, value in merged.items():
         if key in {"http", "raft"}:
@@ -424,7 +448,7 @@ def _build(merged: Mapping[str, Any]) -> CoordinatorConfig:
         elif key == "policy":
             given[key], given["retention"] = _policy(value)
         elif key == "hosts":
-            given[key] = tuple(_host(key, each) for each in read_list(key, value))
+            given[key] = tuple(_host(key, host) for host in read_list(key, value))
         elif key == "store":
             given[key] = read_location(key, value)
         elif key in _CHOICES:
@@ -447,7 +471,7 @@ def _policy(table: Mapping[str, Any]) -> tuple[PolicySettings, Retention | None]
 
 
 def _host(name: str, text: str) -> str:
-    """A host name. A port behind it does not count."""
+    """Parse a host name, ignoring any port."""
     return read_address(name, text)[0] if text.count(":") == 1 else read_host(name, text)
 
 
@@ -473,7 +497,7 @@ def _fences(name: str, value: object) -> dict[str, str]:
         pairs = [part.partition("=") for part in read_list(name, value)]
         value = {bare(fence): place for fence, _, place in pairs}
     if not isinstance(value, dict):
-        raise ConfigError(name, "must be a table of sinks and their places")
+        raise ConfigError(name, "must be a table of sinks and their locations")
     return {fence: read_location(f"{name}.{fence}", value[fence]) for fence in sorted(value)}
 
 

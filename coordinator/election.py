@@ -1,22 +1,23 @@
-"""Who leads a cluster whose ledger is in a database, and when a command counts there. Pure.
+"""Leader election and log replication for a ledger that is stored in a database. No I/O.
 
-One row has the leader's lease and the end of the ledger's log. Each write compares the lease with the one that its writer knows,
-and raises its beat. So of all writes that start from the same row one counts, and its writer had applied every entry.
+One row (`Head`) holds the leader's lease and the end of the log. Every write is a compare-and-swap on that row, and
+increments its *beat* counter. So of all writes based on the same row only one succeeds, and its writer had applied
+every entry. Followers poll the row. A *dump* is a snapshot of the ledger that replaces older entries.
 
 Rules:
-    * A command counts when the write that has it is confirmed.
-    * A write that is not confirmed ends the term, whatever became of it. Its writer reads the rows like anybody else, and may
-      begin the next term at once. Nobody acts on what was only read before a write of their own is confirmed on top of it.
-    * The lease is free when it was given up, or when its beat has stood still for the silence timeout on the reader's
-      own clock. If the holder's port is closed, `LEAD_NS` is enough.
-    * A leader counts its lease from when it sent the last confirmed write, so it stops before the silence timeout lets
-      another one begin. It confirms to participants that their agents are still theirs only within `LEAD_NS` of that
-      write. So a port that wrongly looks closed, or a shortened timeout, cannot make it confirm something false.
-    * A leader that no other worker reaches steps down, so that one machine behind a firewall cannot keep all others
+    * A command is committed when the write that contains it is confirmed.
+    * An unconfirmed write ends the term, whatever its outcome. Its writer rereads the rows, and may start the next
+      term immediately. No coordinator acts on what it read until a write of its own is confirmed on top of it.
+    * The lease is free once it is released, or its beat is unchanged for the silence timeout on the reader's own
+      clock. If the holder's port is closed, `LEAD_NS` is enough.
+    * A leader counts its lease from when it sent the last confirmed write, so it stops before another can start. It
+      confirms to participants that they still own their agents only within `LEAD_NS` of that write. So neither a port
+      that wrongly looks closed nor a shortened timeout can make it confirm something false.
+    * A leader that no other worker reaches steps down, so that one machine behind a firewall cannot lock all others
       out. It does so if it can reach one of them, or if there are at least two. The latter does not apply if it could
       not reach its own predecessor: then the network isolates all workers, and another leader would be no better.
     * A worker without a session lets those with a session take the lease first.
-    * A checksum runs through all entries. A replica that the rows do not continue is read anew from the dump.
+    * A running checksum covers all entries. A replica that does not match it is reloaded from the dump.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
 _HURRY_NS: Final = LEAD_BEAT_NS // 5
-"""Between two looks while another leader is expected."""
+"""The poll interval while a leader change is expected."""
 
 
 class Head(NamedTuple):
@@ -43,7 +44,7 @@ class Head(NamedTuple):
     beat: int = 0
     """Counts all writes."""
     url: str = ""
-    """Of the holder's API; "": it offers none."""
+    """The holder's API URL, or "" if it has none."""
     last: int = 0
     """The number of the newest entry."""
     chain: int = 0
@@ -55,13 +56,13 @@ class Head(NamedTuple):
 
 
 class Found(NamedTuple):
-    """The rows at one moment."""
+    """The result of one poll."""
 
     head: Head
     dump: str | None
     """None: it was not asked for. "": the ledger begins empty."""
     entries: Sequence[str]
-    """Those after the dump, or after the last one that the reader has."""
+    """The entries after the dump, or after the reader's last entry."""
 
     @property
     def is_whole(self) -> bool:
@@ -86,19 +87,20 @@ class Write(NamedTuple):
 
 
 class Election:
-    """One coordinator's view. Its driver has one statement under way at a time.
+    """One coordinator's election state. Its driver runs one SQL statement at a time.
 
     Args:
-        holder: A name that no other process has, ever.
+        holder: A name that is unique to this process.
 
     Attributes:
-        head: As last seen. The replica has exactly its entries.
-        url: Of this coordinator's API.
+        head: The row as last seen. The local replica has applied exactly its entries.
+        url: This coordinator's API URL.
         silence_ns: The policy's silence timeout.
     """
 
     def __init__(self, holder: str) -> None:
-        self.holder, self.url = holder, ""
+        self.holder = holder
+        self.url = ""
         self.head = Head()
         self.silence_ns = SILENCE_NS
         self._waited_ns = LEAD_NS
@@ -119,19 +121,22 @@ class Election:
 
     @property
     def wanted(self) -> int | None:
-        """The entry after which the next look is to read; None: it needs the dump."""
+        """The entry after which the next poll should read, or None if it needs the dump."""
         return self.head.last if self._loaded else None
 
-    def looked(self, found: Found, asked_at: int, now: int) -> bool:
-        """Whether the replica is to take what a look has found. If not, it needs the dump. A dump must be whole."""
-        known, head = self.head, found.head
-        if found.dump is None:
-            self._loaded = found.continues(known.last, known.chain)
+    def looked(self, rows: Found, asked_at: int, now: int) -> bool:
+        """Process a poll. Return True to apply its result, or False if the dump is needed. A dump must be intact."""
+        known = self.head
+        head = rows.head
+        if rows.dump is None:
+            self._loaded = rows.continues(known.last, known.chain)
             if not self._loaded:
                 return False
         if head != known:
             self._still_since = now
-        self.head, self._loaded, self._looked_at = head, True, asked_at
+        self.head = head
+        self._loaded = True
+        self._looked_at = asked_at
         self._term_max = max(self._term_max, head.term)
         return True
 
@@ -149,14 +154,14 @@ class Election:
         """How long the holder may be silent. For our own lease: how long its previous holder was waited for."""
         if self.head.holder == self.holder:
             return self._waited_ns
-        # A holder without a URL is a command. One with our own URL was an earlier process on this port.
+        # A holder without a URL is a CLI command. One with our own URL was an earlier process on this port.
         if self.head == self._closed or self.head.url in {"", self.url}:
             return LEAD_NS
         return max(LEAD_NS, self.silence_ns)
 
     @property
     def is_free(self) -> bool:
-        """Whether the last look has shown that no other coordinator leads."""
+        """Whether the last poll showed that no other coordinator leads."""
         return self.head.holder in {"", self.holder} or self._looked_at >= self._still_since + self.patience_ns
 
     @property
@@ -177,13 +182,13 @@ class Election:
         return not self._defers_to_members or self._looked_at >= free_since + 2 * LEAD_BEAT_NS
 
     def own_worker(self, now: int, *, has_session: bool, others_have: bool = False) -> None:
-        """Note whether this coordinator's worker has a session, and whether other candidates have one."""
+        """Record whether this coordinator's worker has a session, and whether other candidates have one."""
         self._defers_to_members = others_have and not has_session
         if has_session or self._inside_at is None:
             self._inside_at = now
 
     def is_behind(self, now: int) -> bool:
-        """Whether entries that come now may be much older than one look."""
+        """Whether entries read now may be much older than one poll interval."""
         return not self._loaded or now - self._looked_at > LEAD_NS
 
     def pause_ns(self, now: int) -> int:
@@ -191,7 +196,7 @@ class Election:
         if self.leads_until is not None:
             return max(0, self._renewed_at + LEAD_BEAT_NS - now)
         left_ns = self._still_since + self.patience_ns - now
-        # Others may have seen the last beat earlier, and take over earlier by so much.
+        # Others may have seen the last beat earlier, and so may take over earlier.
         return min(left_ns, _HURRY_NS) if 0 < left_ns <= LEAD_BEAT_NS else LEAD_BEAT_NS
 
     # --- leading ------------------------------------------------------------------------------------------------------
@@ -214,7 +219,7 @@ class Election:
         after = (before if text is None else _with_dump(before, text))._replace(
             beat=before.beat + 1, last=before.last + len(entries), chain=_chain(before.chain, entries)
         )
-        # The entries since the dump before stay, so that followers need no dump.
+        # Keep the entries since the previous dump, so that followers need not load the new one.
         return Write(before, after, now, entries, text, 0 if text is None else before.dumped)
 
     def release(self, now: int) -> Write | None:
@@ -225,12 +230,13 @@ class Election:
         return Write(before, after, now) if before.holder == self.holder else None
 
     def confirmed(self, write: Write, now: int) -> None:
-        """The database has committed a write. The replica is to take it."""
-        self.head, self._term_max = write.after, max(self._term_max, write.after.term)
-        goes_on = self.leads_until is not None or write.after.term != write.before.term
+        """Record that the database has committed a write. The caller then applies it to the replica."""
+        self.head = write.after
+        self._term_max = max(self._term_max, write.after.term)
+        holds_term = self.leads_until is not None or write.after.term != write.before.term
         self._renewed_at = write.sent_at
         until = write.sent_at + _less_drift(max(LEAD_NS, self.silence_ns))
-        self.leads_until = until if goes_on and now < until else None
+        self.leads_until = until if holds_term and now < until else None
 
     def is_unrivalled(self, now: int) -> bool:
         """Whether this coordinator leads, and has committed so recently that no other one can have taken over."""
@@ -252,7 +258,7 @@ class Election:
             self._alone_since = None
         elif self._alone_since is None:
             self._alone_since = now
-        elif now - self._alone_since > 3 * SEAT_NS:  # those that have died are not listed for so long
+        elif now - self._alone_since > 3 * SEAT_NS:  # dead workers drop off the list sooner than this
             self.resign()
             self._abstains_until = now + 4 * LEAD_NS
 
@@ -262,7 +268,7 @@ class Election:
 
 
 def begun_anew(head: Head, dump: str) -> Head:
-    """The row in which nobody leads, and this dump takes the place of all entries."""
+    """Return a row without a leader, in which this dump replaces all entries."""
     # No entry has this number, so every replica reads the dump.
     return _with_dump(head._replace(holder="", url="", beat=head.beat + 1, last=head.last + 1), dump)
 

@@ -1,4 +1,4 @@
-"""When the leader starts an epoch by itself.
+"""The cluster's policy: when the leader starts epochs automatically, and how it recovers from failures.
 
 ``periodic`` starts one every `interval_ns`, counted from start to start, but never sooner than `pause_ns` after the end
 of the last one. So a pause follows even an epoch that takes longer than its interval. Missed starts are skipped, not
@@ -10,10 +10,10 @@ attempt will not meet: an operator's abort, a lost member, a rollback. Up to `to
 Each one beyond doubles the interval, up to `SLOWDOWN_MAX` intervals, and status and health show that the cluster is
 struggling. The first commit sets the count back to zero. With 0 no number of failures is too many.
 
-The policy slows epochs down and does not stop them, because whoever removes the cause (a full disk, a store that is down)
-mostly does not know about epochs. The next attempt then commits by itself.
+The policy slows epochs down instead of stopping them, because whoever fixes the cause (a full disk, a store outage)
+usually does not know about epochs. The next attempt then commits without intervention.
 
-Flink fails the job when the tolerable number is passed. Here a failing store must never cost the agents anything (P3).
+Flink fails the job when the tolerable number is exceeded. Here, a failing store must never stop the agents.
 """
 
 from __future__ import annotations
@@ -31,8 +31,8 @@ from protocol.settings import read_choice, read_setting
 
 MILLISECOND_NS: Final = 1_000_000
 SLOWDOWN_MAX: Final = 32
-"""The longest pause between two attempts of a struggling cluster, in intervals. With an interval of a minute, the cluster
-notices within about half an hour that the cause is gone."""
+"""The longest pause between two attempts of a struggling cluster, in intervals. With an interval of a minute, the
+cluster notices within about half an hour that the cause is gone."""
 UNCOUNTED_PHASES: Final = ("operator", "lost", "rollback")
 """Phases of aborts that are not counted, because they say nothing about the next attempt."""
 CALLER_EPOCH_NS: Final = 10 * MILLISECOND_NS
@@ -43,49 +43,52 @@ _Positive = Annotated[int, msgspec.Meta(ge=1, le=2**62)]
 _Count = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
 
 
-# Older coordinators refuse fields that they do not know, so defaults are not stored. A default must therefore never change.
+# Older coordinators refuse fields that they do not know, so defaults are not stored. A default must therefore never
+# change.
 class PolicySettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     """The policy as the ledger keeps it."""
 
     kind: Literal["periodic", "manual", "event", "adaptive"] = "periodic"
-    """``periodic`` takes epochs by the clock, ``event`` when work has piled up, ``adaptive`` as often as a budget allows, and
-    ``manual`` only on request."""
+    """``periodic`` takes epochs by the clock, ``event`` when work has piled up, ``adaptive`` as often as a budget
+    allows, and ``manual`` only on request."""
     interval_ns: _Positive = 10_000 * MILLISECOND_NS
-    """From the start of one epoch to the start of the next. With ``event``: at most so long, if anything has changed."""
+    """The time between epoch starts. With ``event``: the maximum, if anything has changed."""
     pause_ns: _Count = 500 * MILLISECOND_NS
-    """At least this long from the end of one epoch to the start of the next, also if somebody asks for one. A caller that waits for a reply gets its epoch sooner."""
+    """The minimum time from the end of one epoch to the start of the next, even for requested epochs. A caller that
+    waits for a reply gets its epoch sooner."""
     deadline_ns: _Positive = EPOCH_DEADLINE_NS
     """An epoch that is not sealed after this long is aborted."""
     tolerable_failures: _Count = 0
-    """So many epochs may abort in a row. After that the cluster counts as struggling, and takes epochs less often. 0: any number."""
+    """How many epochs may abort in a row before the cluster counts as struggling and slows down. 0: no limit."""
     max_concurrent: Annotated[int, msgspec.Meta(ge=1, le=CONCURRENT_EPOCHS_MAX)] = 1
     """Epochs that may be open at the same time."""
     recovery: Literal["auto", "manual", "off"] = "auto"
-    """What follows the loss of a participant. ``auto``: a rollback, as soon as all agents have a host. ``manual``: nothing until an
-    operator asks for one. ``off``: the others go on, and the state of its agents is lost."""
+    """What follows the loss of a participant. ``auto``: a rollback, as soon as all agents have a host. ``manual``:
+    nothing until an operator requests one. ``off``: the others continue, and its agents' state is lost."""
     silence_timeout_ns: _Count = SILENCE_NS
     """A participant, or the leading worker, is replaced after this long without a sign of life. At least one second.
     A process whose port is closed is replaced without this wait."""
     takeover_after_ns: _Count = 30_000 * MILLISECOND_NS
-    """Agents of a lost participant go to others that take their kind after this long. 0: they wait for it to come back."""
+    """After this long, a lost participant's agents move to others that take their kind. 0: they wait for it."""
     max_rollbacks: _Count = 10
-    """After so many automatic rollbacks within `rollback_window_ns` recovery stops, and an operator has to look. 0: any number."""
+    """After this many automatic rollbacks within `rollback_window_ns`, recovery waits for an operator. 0: no limit."""
     rollback_window_ns: _Positive = 600_000 * MILLISECOND_NS
     """See `max_rollbacks`."""
     fallback: Literal["newest-good", "refuse"] = "newest-good"
-    """What follows if the epoch to go back to is damaged. ``newest-good``: the newest older one that is whole. ``refuse``: an operator
-    has to name one."""
+    """What to do if a rollback's target epoch is damaged. ``newest-good``: use the newest intact older one.
+    ``refuse``: wait for an operator to choose one."""
 
     durability: Literal["epoch", "turn"] = "epoch"
-    """What a crash costs. ``epoch``: everybody goes back to the newest epoch. ``turn``: the participant that crashed continues from
-    its log, and the others notice nothing. All participants are started with the same; it can be changed only while none is there."""
+    """What a crash costs. ``epoch``: the whole cluster rolls back to the newest epoch. ``turn``: only the crashed
+    participant resumes, from its log. All participants must use the same value, which can change only while none is
+    running."""
 
     output_wait_ns: _Count = 200 * MILLISECOND_NS
     """``event``: an epoch is due when an output has waited this long for one. 0: off."""
     after_turns: _Count = 10_000
-    """``event``: an epoch is due after so many turns at one participant. 0: off."""
+    """``event``: an epoch is due after this many turns at one participant. 0: off."""
     after_bytes: _Count = 64 * 2**20
-    """``event``: an epoch is due when the agents of one participant have received so many bytes. 0: off."""
+    """``event``: an epoch is due when the agents of one participant have received this many bytes. 0: off."""
     overhead_percent: Annotated[float, msgspec.Meta(ge=0.001, le=100)] = 1.0
     """``adaptive``: the share of the time for which an epoch may be open."""
     min_interval_ns: _Positive = 1_000 * MILLISECOND_NS
@@ -101,7 +104,8 @@ class PolicySettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
             given = self.silence_timeout_ns // MILLISECOND_NS
             raise ValueError(f"silence_timeout_ms must be at least 1000, got {given}")
         if self.min_interval_ns > self.max_interval_ns:
-            low, high = self.min_interval_ns // MILLISECOND_NS, self.max_interval_ns // MILLISECOND_NS
+            low = self.min_interval_ns // MILLISECOND_NS
+            high = self.max_interval_ns // MILLISECOND_NS
             raise ValueError(f"min_interval_ms ({low}) is more than max_interval_ms ({high}); set both")
 
     @property
@@ -113,14 +117,14 @@ class PolicySettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
 
     @classmethod
     def from_document(cls, document: Mapping[str, Any]) -> PolicySettings:
-        """From the form of the API and of the configuration: milliseconds, missing keys take their default.
+        """Parse the API and configuration form, where durations are milliseconds and missing keys take defaults.
 
         Raises:
             ConfigError: Unknown key, wrong type, out of range.
         """
         fields: dict[str, Any] = {}
         defaults = cls().document()
-        types = {each.name: each.type for each in msgspec.structs.fields(cls)}
+        types = {field.name: field.type for field in msgspec.structs.fields(cls)}
         for key, given in sorted(document.items()):
             if get_origin(types.get(key)) is Literal:
                 fields[key] = read_choice(f"policy.{key}", given, get_args(types[key]))
@@ -164,7 +168,7 @@ class PolicySettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
 
 HISTORY_NS: Final = 30 * 86_400_000 * MILLISECOND_NS
 FIRST_POLICY: Final = PolicySettings(keep_history_ns=HISTORY_NS)
-"""What a new cluster begins with. One whose ledger does not name the history goes on without."""
+"""The policy of a new cluster. An existing ledger without the history setting keeps history off."""
 
 
 def is_struggling(policy: PolicySettings, failures: int) -> bool:
@@ -173,7 +177,7 @@ def is_struggling(policy: PolicySettings, failures: int) -> bool:
 
 
 def interval_after(policy: PolicySettings, failures: int) -> Duration:
-    """The interval after so many aborts in a row, nanoseconds."""
+    """Return the interval in nanoseconds after `failures` consecutive aborts."""
     if not is_struggling(policy, failures):
         return Duration(policy.interval_ns)
     beyond = min(failures - policy.tolerable_failures, SLOWDOWN_MAX.bit_length())
@@ -202,7 +206,7 @@ def next_start(
 
 
 def earliest_start(policy: PolicySettings, *, last_ended: Instant | None) -> Instant:
-    """The end of the minimum pause: only an epoch that somebody is held up by starts before it. 0 if none has ended yet."""
+    """Return when the minimum pause ends, or 0 if there is none. Only callers and handovers get an epoch sooner."""
     if last_ended is None or policy.pause_ns == 0:
         return Instant(0)
     return Instant(last_ended + policy.pause_ns)
@@ -211,8 +215,9 @@ def earliest_start(policy: PolicySettings, *, last_ended: Instant | None) -> Ins
 def earliest_for_caller(policy: PolicySettings, *, last_started: Instant, last_ended: Instant | None) -> Instant:
     """When an epoch that a caller waits for may start. That is never later than `earliest_start`.
 
-    A short epoch mostly waits for disks, so the next one may follow at once. What an epoch takes beyond `SHORT_EPOCH_NS` may
-    be work that the agents had to wait for, so half as much follows as a pause: 40 ms after an epoch of 100 ms.
+    A short epoch mostly waits for disks, so the next one may follow at once. What an epoch takes beyond
+    `SHORT_EPOCH_NS` may be work that the agents had to wait for, so half as much follows as a pause: 40 ms after an
+    epoch of 100 ms.
     """
     ended = last_ended or 0
     rest = max(0, ended - last_started - SHORT_EPOCH_NS) // 2

@@ -1,6 +1,6 @@
 """Which epochs are kept. The rules are those of restic's ``forget``: an epoch stays if any of them wants it.
 
-Times count back from the newest epoch, not from now. So a cluster that stood still for a year loses nothing by that.
+Times count back from the newest epoch, not from now, so a cluster that was stopped for a year loses nothing.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class Retention(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     keep_all: bool = False
 
     def changed(self, changes: Mapping[str, Any]) -> Retention:
-        """These rules with some changed. To name a rule ends `keep_all`. Raises `ConfigError`."""
+        """Return a copy with changes applied. `keep_all` is reset unless it is among them. Raises `ConfigError`."""
         try:
             rules = msgspec.convert({**self.document(), "keep_all": False, **changes}, Retention)
         except msgspec.ValidationError as error:
@@ -42,7 +42,7 @@ class Retention(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
         return rules
 
     def document(self) -> dict[str, Any]:
-        """As the API shows them."""
+        """Return the rules in their API form."""
         return msgspec.structs.asdict(self)
 
 
@@ -54,7 +54,7 @@ def wanted(rules: Retention, started_at: Mapping[int, int]) -> set[int]:
     """The epochs that the rules keep. `started_at` has the wall clock of each epoch in nanoseconds."""
     if rules.keep_all or not started_at:
         return set(started_at)
-    # Numbers give the order, because clocks may have been set.
+    # Order by epoch number, because clocks may have been adjusted.
     newest_first = sorted(started_at, reverse=True)
     kept = set(newest_first[: max(rules.keep_last, KEPT_EPOCHS_MIN)])
     for count, period_of in _periods(rules):
@@ -72,20 +72,21 @@ def wanted(rules: Retention, started_at: Mapping[int, int]) -> set[int]:
 
 
 def perhaps_wanted(rules: Retention, started_at: Mapping[int, int], unknown: Collection[int]) -> set[int]:
-    """Of epochs whose time is not known, those that the rules may keep. Each has started between its neighbours."""
-    found: set[int] = set()
+    """Return the undated epochs that the rules might keep, given that each started between its neighbours."""
+    kept: set[int] = set()
     epochs = sorted({*started_at, *unknown})
     # The earliest time is best for the rules of the calendar, and the latest for `keep_within_ms`.
     for order in (epochs, epochs[::-1]):
-        times, neighbour = {}, 0
+        times = {}
+        neighbour = 0
         for epoch in order:
             times[epoch] = neighbour = started_at.get(epoch, neighbour)
-        found |= wanted(rules, times).intersection(unknown)
-    return found
+        kept |= wanted(rules, times).intersection(unknown)
+    return kept
 
 
 def _periods(rules: Retention) -> tuple[tuple[int, Callable[[int], object]], ...]:
-    """For each rule of the calendar: how many periods it keeps, and the period of an hour since 1970, in UTC."""
+    """For each calendar rule: how many periods it keeps, and a function from hours since 1970 to the UTC period."""
     return (
         (rules.keep_hourly, lambda hour: hour),
         (rules.keep_daily, lambda hour: hour // 24),

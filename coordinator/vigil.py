@@ -1,8 +1,11 @@
-"""Tells a leader that has ended from a database that was away (`coordinator.election`). Pure.
+"""Distinguishes a dead leader from a database outage (see `coordinator.election`). No I/O.
 
-Both let the lease run out. After an outage all workers need time to come back. But if the database has answered all along, the
-leader's worker has been silent for a whole lease already, and the others find the next leader at once.
-A leader that is only busy may share an overloaded machine with them. Then takeovers would add to the load, so all get their time.
+Both let the leader's lease expire. After an outage, all workers need a grace period to reconnect. But if the database
+responded throughout, the old leader has already been silent for a full lease, and the others find the new leader
+immediately, so none is needed.
+
+A leader that is only busy may share an overloaded machine with the others. Takeovers would add to that load, so the
+grace period applies then too.
 """
 
 from __future__ import annotations
@@ -26,7 +29,7 @@ class Vigil:
         self._lapsed: LeaderLapsed | None = None
 
     def saw(self, head: Head, now: int, waited_ns: int, *, ours: bool, failed: bool) -> None:
-        """A round with the database has ended.
+        """Record the result of one database round trip.
 
         Args:
             head: The lease row.
@@ -39,19 +42,22 @@ class Vigil:
         if failed or has_hung:
             self._answers_since = now
         if head.term != self._term:
-            # The first round may end a little after the look from which the lease is counted.
+            # The first round trip may end slightly after the poll from which the lease is counted.
             watched = ours and self._holder and now - self._answers_since >= waited_ns - LEAD_BEAT_NS
-            # An older report of the watchdog may be from before the leader's end.
+            # An older watchdog report may predate the leader's death.
             is_busy = self._busy_at is not None and now - self._busy_at < waited_ns * 3 // 5
             self._lapsed = LeaderLapsed(silent=self._holder) if watched and not is_busy else None
-        self._holder, self._term, self._answered_at = "" if ours else head.holder.rpartition(".")[0], head.term, now
+        self._holder = "" if ours else head.holder.rpartition(".")[0]
+        self._term = head.term
+        self._answered_at = now
 
     def busy(self, worker: str, now: int) -> None:
-        """A watchdog says that its worker's process runs, and is held."""
+        """Record a watchdog's report that its worker is alive, but has a blocked event loop."""
         if worker == self._holder:
             self._busy_at = now
 
     def take(self) -> LeaderLapsed | None:
-        """What this coordinator's machine is to learn, once it leads."""
-        lapsed, self._lapsed = self._lapsed, None
+        """Return and clear the event for the new leader's state machine, if the old leader was found dead."""
+        lapsed = self._lapsed
+        self._lapsed = None
         return lapsed

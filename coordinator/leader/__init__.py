@@ -1,1 +1,1 @@
-"""What a leader does: members, leases, epochs, rollbacks. Machines: events in, effects out; no I/O."""
+"""The leading coordinator's state machines for membership, leases, epochs and rollbacks. They do no I/O."""

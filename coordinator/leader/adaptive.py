@@ -1,7 +1,7 @@
-"""The interval of the policy ``adaptive``. Pure.
+"""Computes the epoch interval of the ``adaptive`` policy.
 
-The budget sets the interval: an epoch may be open for a given share of the time. Frequent failures make a shorter one
-cheaper, because each undoes half an interval of work on average. Then Daly's estimate of the best interval counts.
+The overhead budget sets the interval: an epoch may be open for a given share of the time. Frequent failures make a
+shorter interval cheaper, because each one undoes half an interval of work on average. Daly's optimum applies then.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 class Interval(NamedTuple):
-    """The time from one start of an epoch to the next, and the reason in words."""
+    """The time between the starts of two epochs, with an explanation for operators."""
 
     ns: int
     why: str

@@ -1,11 +1,11 @@
-"""How long ago something happened in the ledger, even if wall clocks were set since.
+"""Tracks how long ago ledger events happened, in a way that survives wall clock adjustments.
 
-The times in the ledger come from the wall clocks of leaders, and are for people. Decisions that depend on how much time has
-passed use these notes. Every coordinator makes them as it applies entries, even while another one leads. So it has them when
-it becomes the leader. The driver keeps them for the next process, for as long as the machine is up.
+Ledger timestamps come from the leaders' wall clocks and are meant for display. Decisions that depend on elapsed time
+use the monotonic timestamps recorded here. Followers record them too, so they are ready after an election. The driver
+persists them across process restarts, until the host reboots.
 
-A coordinator that was away estimates by its wall clock when the missed entries were made. It does so once, when it finds
-them, so clocks that are set later change nothing.
+A coordinator that was down estimates the age of missed entries from its wall clock. It does so once, when it applies
+them, so later clock adjustments have no effect.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from protocol.ids import Instant
 
 _FORGET_BEYOND: Final = 4096
-"""With more notes than this, those are dropped whose epoch or rollback the ledger has forgotten."""
+"""Above this many timestamps, those of epochs and rollbacks that are no longer needed are dropped."""
 
 
 def epoch_started(number: int) -> str:
@@ -42,11 +42,11 @@ def rollback_begun(incarnation: int) -> str:
 
 
 class Spacing(msgspec.Struct, frozen=True, kw_only=True):
-    """How long ago earlier entries were made. The ledger counts those within a window, by the times in them.
+    """The true ages of earlier entries, used to timestamp a new one so that the ledger's window count stays right.
 
     Attributes:
         window_ns: The ledger's window.
-        earlier: For each entry its time in the ledger, and the nanoseconds that have really passed since; oldest first.
+        earlier: (ledger timestamp, nanoseconds actually elapsed since) for each entry, oldest first.
     """
 
     window_ns: int
@@ -55,48 +55,48 @@ class Spacing(msgspec.Struct, frozen=True, kw_only=True):
     def at(self, wall: int) -> int:
         """The time to put into the new entry.
 
-        It is the wall clock, if the ledger then counts the right entries. If a clock was set meanwhile, it may not.
-        Then it is the newest entry's time plus what has really passed since.
+        This is the wall clock, unless a clock adjustment would put the wrong entries inside the window. In that case
+        it is the newest entry's timestamp plus the time actually elapsed.
         """
-        if all((abs(wall - then) <= self.window_ns) == (passed <= self.window_ns) for then, passed in self.earlier):
+        if all((abs(wall - stamp) <= self.window_ns) == (passed <= self.window_ns) for stamp, passed in self.earlier):
             return wall
-        then, passed = self.earlier[-1]
-        return then + passed
+        stamp, passed = self.earlier[-1]
+        return stamp + passed
 
 
 class Ages:
-    """Notes of one coordinator.
+    """One coordinator's monotonic timestamps of ledger events.
 
     Args:
-        since: Notes of this coordinator's earlier processes: name of what happened -> when, in the driver's time.
+        since: Event name -> driver time, as saved by this coordinator's earlier processes.
     """
 
     def __init__(self, since: Mapping[str, int] | None = None) -> None:
         self.since = dict(since or {})
         self._state: LedgerState | None = None
-        """The state whose epochs and rollbacks all have a note."""
+        """The state whose epochs and rollbacks all have a timestamp."""
 
     def applied(self, result: Result, state: LedgerState, now: Instant, *, wall: int, old: bool = False) -> bool:
-        """Note what an entry did. Returns whether there was anything to note.
+        """Timestamp the event that an entry caused, and return whether anything changed.
 
-        An entry that is applied again gives its first result again, so only the first note counts.
+        A duplicate entry repeats its first result, so only the first timestamp counts.
 
         Args:
-            result: Of the entry.
-            state: After it.
+            result: The entry's result.
+            state: The ledger state after the entry.
             now: Driver time.
             wall: Wall clock.
-            old: The entry was in the log before this process came.
+            old: The entry was already in the log when this process started.
         """
         before = len(self.since)
-        what = _began(result)
-        if what and not old:
-            self.since.setdefault(what, now)
+        event = _began(result)
+        if event and not old:
+            self.since.setdefault(event, now)
         if state is not self._state:
-            # A snapshot has come in place of entries.
+            # The state was replaced by a snapshot, so its entries were never applied here.
             self._state = state
             self._estimate(state, sorted(state.epochs), sorted(state.rollbacks), now, wall)
-        elif what and old:
+        elif event and old:
             self._estimate(state, [state.epoch], [state.incarnation], now, wall)
         if len(self.since) > _FORGET_BEYOND:
             self._forget(state)
@@ -105,7 +105,7 @@ class Ages:
     def _estimate(
         self, state: LedgerState, epochs: Sequence[int], incarnations: Sequence[int], now: Instant, wall: int
     ) -> None:
-        """Note what has no note yet, by wall clocks. No epoch is noted as earlier than the one before it."""
+        """Estimate missing timestamps from the wall clock. An epoch is never dated before its predecessor."""
         for number in epochs:
             record = state.epochs.get(number)
             if record is not None:
@@ -119,19 +119,21 @@ class Ages:
     def _forget(self, state: LedgerState) -> None:
         # Retention may keep thousands of epochs. The age of older ones is taken from wall clocks.
         numbers = {*sorted(state.epochs)[-EPOCH_HISTORY_MAX:], state.base, state.committed}
-        numbers.update((each.epoch for each in state.savepoints.values()), (part.epoch for part in state.suspended))
+        numbers.update(
+            (savepoint.epoch for savepoint in state.savepoints.values()), (part.epoch for part in state.suspended)
+        )
         known = {name for number in numbers for name in (epoch_started(number), epoch_sealed(number))}
         known |= {rollback_begun(incarnation) for incarnation in state.rollbacks}
         self.since = {name: at for name, at in self.since.items() if name in known}
 
-    def of(self, what: str, now: Instant) -> int | None:
-        """Nanoseconds since this happened; None: there is no note."""
-        at = self.since.get(what)
+    def of(self, event: str, now: Instant) -> int | None:
+        """Return the nanoseconds since an event, or None if it has no timestamp."""
+        at = self.since.get(event)
         return None if at is None else max(0, now - at)
 
 
 def _began(result: Result) -> str:
-    """The name of what an entry with this result began; "": nothing that is noted."""
+    """Return the name of the event that this result stands for, or "" if it is not tracked."""
     if not result["ok"]:
         return ""
     if result.get("outcome") == "begun":

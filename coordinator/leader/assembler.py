@@ -1,21 +1,22 @@
-"""The cut assembler: it checks the local snapshots of an epoch and makes a signed manifest, or says why it cannot.
+"""Validates the local snapshots of an epoch against each other, and builds the signed manifest.
 
-`assemble` is a pure function of the ledger's record of the epoch and of the objects that the reports name, so every
-leader makes the same bytes, whatever the order in which the reports came (I8). It trusts no object:
+`assemble` is a pure function of the epoch's ledger record and the reported objects. Every leader therefore produces
+the same bytes, whatever the order of the reports. No object is trusted:
 
-* Each must be of this cluster, epoch, incarnation and topology version, and of the session that the ledger fixed at the start.
-  In format 2 it may be of an earlier epoch, if nothing was in flight to it.
+* Each must match the cluster, epoch, incarnation, topology version and session that the ledger fixed at the start.
+  In format 2 it may be reused from an earlier epoch, if no message was in flight to its participant.
 * Each must hold exactly the agents that are placed on its participant.
-* All channels together must pass `protocol.snapshot.cut.check_cut` (P1). Comparing sums is not enough: if one message is lost
-  and another counted twice, the sums are right.
+* The channels must form a consistent cut (`protocol.snapshot.cut.check_cut`). Comparing totals is not enough: a lost
+  message and a duplicated one would cancel out.
 
-Of format 2 only heads are read, so the work does not grow with the agents. The manifest has format 2 if any local snapshot has.
-Participants write no other, but an epoch of format 1 may be open in a stored ledger. If it is sealed, it needs the same bytes again.
+For format 2 only the *head* is read (a snapshot's metadata, without its agents), so the work does not grow with the
+number of agents. The manifest has format 2 if any local snapshot does. Participants write only format 2, but a stored
+ledger may hold an open epoch of format 1. If that epoch is sealed, its manifest must be reproduced exactly.
 
-A driver runs `assemble_from_store` in a thread. It reads, decodes and checks. The machine decides on retries and deadlines, and
-which objects need not be read (`coordinator.leader.known_objects`).
+The driver runs `assemble_from_store` in a thread. The state machine decides on retries and deadlines, and on which
+objects come from its cache (`coordinator.leader.known_objects`).
 
-Invariants: I1, I2, I7, I8.
+Invariants (see docs/design): I1, I2, I7, I8.
 """
 
 from __future__ import annotations
@@ -69,17 +70,17 @@ class Refusal:
     """Why a cut did not pass the check."""
 
     participant: str
-    """Participant whose object is wrong. For a violation of P1: the receiver of the channel."""
+    """The participant whose object is invalid. For an inconsistent channel, its receiver."""
     cause: str
     violation: Violation | None = None
-    """The first violation, if it is one of P1."""
+    """The first violation, if the cut is inconsistent."""
 
 
 def request_for(state: LedgerState, record: EpochRecord) -> AssemblyRequest:
     """What to assemble for an open epoch whose reports are all in.
 
-    The topology has not changed since the start, because the ledger changes it only while no epoch is open. `previous` is
-    settled only when no earlier epoch is `STARTED`, because epochs are sealed in order: do not ask before that.
+    The topology is unchanged since the start, because the ledger changes it only while no epoch is open. Call this
+    only when no earlier epoch is `STARTED`: epochs are sealed in order, so `previous` is not final before that.
     """
     assert record.open
     assert record.complete
@@ -110,13 +111,13 @@ def _rows(request: AssemblyRequest, *, layered: bool) -> tuple[ManifestMember, .
     digests = dict(request.snapshots)
     rows = [
         ManifestMember(
-            participant=each.id,
-            session=each.session,
-            snapshot=digests[each.id],
-            agents=() if layered else tuple(sorted(each.agents)),
-            shards=each.shards or msgspec.UNSET,
+            participant=member.id,
+            session=member.session,
+            snapshot=digests[member.id],
+            agents=() if layered else tuple(sorted(member.agents)),
+            shards=member.shards or msgspec.UNSET,
         )
-        for each in request.members
+        for member in request.members
     ]
     return tuple(sorted((*rows, *request.suspended), key=lambda row: row.participant))
 
@@ -124,12 +125,12 @@ def _rows(request: AssemblyRequest, *, layered: bool) -> tuple[ManifestMember, .
 @lru_cache(1)
 def _placement(version: int, members: tuple[Member, ...]) -> tuple[Topology, dict[str, str]]:
     """The topology, and `Head.placed` of each member. They are the same for many epochs."""
-    return Topology(TopologyVersion(version), members), {each.id: names_digest(each.agents) for each in members}
+    return Topology(TopologyVersion(version), members), {member.id: names_digest(member.agents) for member in members}
 
 
 @lru_cache(1)
 def _head_decoder(_cluster: str, _topology: int) -> HeadDecoder:
-    """One for each topology, so that the rows of former members go."""
+    """Return a decoder per topology, so that its cached rows of former members are freed."""
     return HeadDecoder()
 
 
@@ -148,24 +149,24 @@ def assemble(
         objects: Participant -> decoded object, whose digest was compared with the request's when it was read. In any
             order; those of others than the members are refused.
         keys: Signs the manifest.
-        heads: Of the objects that have format 2, which come without their agents.
+        heads: The heads of the format 2 objects, whose entries in `objects` list no agents.
         inline: The manifest names no member table, however many members it has.
 
     Returns:
         The manifest and its bytes, or the first thing wrong in the order of participants, then of channels.
     """
-    # Imported here, so that whoever imports the machine does not load the checks and all that they need.
+    # Imported lazily, so that importing the state machine does not load the checker.
     from protocol.snapshot.cut import check_cut
 
     members = {member.id: member for member in request.members}
     try:
         topology, placed = _placement(request.topology, request.members)
     except ConfigError as error:
-        return Refusal(participant="", cause=f"topology {request.topology} is not one: {error}")
+        return Refusal(participant="", cause=f"topology {request.topology} is invalid: {error}")
     # The objects of suspended agents were checked with their own epoch.
     for name in sorted({*objects, *members}.difference(row.participant for row in request.suspended)):
-        agents_fit = heads[name].placed == placed.get(name) if heads and name in heads else None
-        cause = _foreign(request, members.get(name), objects.get(name), agents_fit)
+        agents_match = heads[name].placed == placed.get(name) if heads and name in heads else None
+        cause = _foreign(request, members.get(name), objects.get(name), agents_match)
         if cause is not None:
             return Refusal(participant=name, cause=cause)
     snapshots = {name: objects[name] for name in sorted(members)}
@@ -194,7 +195,7 @@ def assemble(
         data=data,
         digest=digest(data),
         table=member_table(manifest.members) if layered and not inline else b"",
-        newest=max((each.epoch for each in objects.values()), default=0),
+        newest=max((snapshot.epoch for snapshot in objects.values()), default=0),
     )
 
 
@@ -218,44 +219,54 @@ def assemble_objects(
 def assemble_from_store(
     request: AssemblyRequest, store: ObjectStore, keys: ClusterKeys, at_hand: Mapping[str, bytes] | None = None
 ) -> CutAssembled | CutRefused | SnapshotsUnreadable:
-    """Read the objects that are not at hand, check, answer. Blocks; for a driver's thread.
+    """Read the objects that the cache `at_hand` lacks, and assemble the cut. Blocks, so run it in a thread.
 
     Returns:
-        The event to feed to the machine; `took_ns` is the driver's to fill in.
+        The event for the state machine. The driver fills in `took_ns`.
     """
-    known, names, far = at_hand or {}, dict(request.snapshots), distant(store) is not None
-    data = {participant: known[named] for participant, named in names.items() if named in known}
+    cached = at_hand or {}
+    digests = dict(request.snapshots)
+    is_remote = distant(store) is not None
+    data = {participant: cached[key] for participant, key in digests.items() if key in cached}
 
     def read(participant: str) -> None:
-        data[participant] = store.get(snapshot_key(names[participant]), size_max=SNAPSHOT_OBJECT_BYTES_MAX)
+        data[participant] = store.get(snapshot_key(digests[participant]), size_max=SNAPSHOT_OBJECT_BYTES_MAX)
 
     try:
-        side_by_side(store, read, [participant for participant in names if participant not in data])
+        side_by_side(store, read, [participant for participant in digests if participant not in data])
     except StoreError as error:
-        participant = next(each for each in names if each not in data)
+        participant = next(name for name in digests if name not in data)
         if isinstance(error, ObjectCorrupt):
             return CutRefused(epoch=request.epoch, participant=participant, cause=str(error))
         gone = isinstance(error, ObjectMissing)
         return SnapshotsUnreadable(epoch=request.epoch, participant=participant, cause=str(error), gone=gone)
-    # A member table is put after the snapshots and before the manifest. Only an idle epoch has a round trip to spare for that.
-    inline = far and not request.unchanged
+    # A separate member table costs a round trip between the snapshots and the manifest. Only an idle epoch has one
+    # to spare.
+    inline = is_remote and not request.unchanged
     result = assemble_objects(request, data, keys, inline=inline)
     if isinstance(result, Assembled) and request.sealed not in ("", result.digest):
         result = assemble_objects(request, data, keys, inline=not inline)  # its leader may have chosen otherwise
     if isinstance(result, Refusal):
         return CutRefused(epoch=request.epoch, participant=result.participant, cause=result.cause)
-    objects, table = {named: data[participant] for participant, named in names.items()}, result.table
-    is_first = far and result.newest == request.epoch - 1
-    if table and request.unchanged and (digest(table) in known or (not is_first and _is_whole(store, table))):
-        objects[digest(table)], table = table, b""
+    objects = {key: data[participant] for participant, key in digests.items()}
+    table = result.table
+    is_first_idle_epoch = is_remote and result.newest == request.epoch - 1
+    if (
+        table
+        and request.unchanged
+        and (digest(table) in cached or (not is_first_idle_epoch and _is_whole(store, table)))
+    ):
+        # The table is already stored, so it is cached instead of being written again.
+        objects[digest(table)] = table
+        table = b""
     return CutAssembled(
         epoch=request.epoch,
         previous=request.previous,
         manifest=result.data,
         digest=result.digest,
         table=table,
-        objects=objects if far else {},
-        sessions=frozenset(member.session for member in request.members if far),
+        objects=objects if is_remote else {},
+        sessions=frozenset(member.session for member in request.members if is_remote),
     )
 
 
@@ -263,23 +274,23 @@ def _is_whole(store: ObjectStore, table: bytes) -> bool:
     try:
         return store.get(snapshot_key(digest(table)), size_max=len(table)) == table
     except StoreError:
-        return False  # the put mends it, or says what is wrong
+        return False  # writing it again either repairs it or reports the error
 
 
 def _foreign(
     request: AssemblyRequest,
     member: Member | None,
     snapshot: LocalSnapshot | None,
-    agents_fit: bool | None,  # noqa: FBT001 - what its head says; None: it lists its agents
+    agents_match: bool | None,  # noqa: FBT001 - according to the head; None if the snapshot lists its agents
 ) -> str | None:
-    """Why this object is not the one that the epoch waits for; None if it is."""
+    """Explain why a snapshot does not belong to this epoch and member, or return None if it does."""
     if member is None:
-        return f"an object of somebody who is not a member of epoch {request.epoch}"
+        return f"got a snapshot from a participant that is not a member of epoch {request.epoch}"
     if snapshot is None:
         return f"the local snapshot of {member.id} is missing"
     is_earlier = snapshot.format == LAYERED and snapshot.epoch < request.epoch
-    may_repeat = is_earlier and not (member.leaving or any(each.messages for each in snapshot.incoming))
-    for what, found, expected in (
+    may_repeat = is_earlier and not (member.leaving or any(channel.messages for channel in snapshot.incoming))
+    for field, actual, expected in (
         ("cluster", snapshot.cluster, request.cluster),
         ("epoch", snapshot.epoch, snapshot.epoch if may_repeat else request.epoch),
         ("incarnation", snapshot.incarnation, request.incarnation),
@@ -288,13 +299,15 @@ def _foreign(
         ("topology", snapshot.topology, request.topology),
         ("shards", snapshot.shards or NO_SHARDS, member.shards),
     ):
-        if found != expected:
-            return f"the local snapshot of {member.id} is of {what} {found}, not {expected}"
-    if agents_fit is not None:
-        return None if agents_fit else f"the local snapshot of {member.id} holds other agents than are placed there"
-    hosted, placed = {agent.id for agent in snapshot.agents if agent.id not in member.shards}, set(member.agents)
+        if actual != expected:
+            return f"the local snapshot of {member.id} is of {field} {actual}, not {expected}"
+    if agents_match is not None:
+        return None if agents_match else f"the local snapshot of {member.id} holds other agents than are placed there"
+    hosted = {agent.id for agent in snapshot.agents if agent.id not in member.shards}
+    placed = set(member.agents)
     if hosted != placed:
-        missing, surplus = sorted(placed - hosted), sorted(hosted - placed)
-        what = f"lacks agent {missing[0]}" if missing else f"holds agent {surplus[0]}, which is not placed there"
-        return f"the local snapshot of {member.id} {what}"
+        missing = sorted(placed - hosted)
+        surplus = sorted(hosted - placed)
+        problem = f"lacks agent {missing[0]}" if missing else f"holds agent {surplus[0]}, which is not placed there"
+        return f"the local snapshot of {member.id} {problem}"
     return None

@@ -1,11 +1,11 @@
-"""What an epoch waits for, or waited for, in words.
+"""Explains to operators what an epoch is waiting for, or why it was aborted.
 
-When a deadline passes, one participant is named: of those that have not reported, the one in the earliest phase. The phase
-decides because a participant that has not recorded holds up all others: it sends no markers. Among equals the first name
-is taken. If the participant waits for markers, the channels are named too, because the cause may lie with their sources.
+A missed deadline is blamed on the unreported participant in the earliest phase, because one that has not recorded its
+state sends no markers and so blocks all the others. Ties are broken by name. If the participant is waiting for
+markers, its channels are listed too, since their senders may be the cause.
 
-Phases by participant: ``record`` (cut not taken), ``channels`` (markers missing), ``encode``, ``upload``, ``report``; by
-the leader: ``assemble``, ``seal``, ``manifest``, ``commit``.
+Phases by participant: ``record`` (cut not taken), ``channels`` (markers missing), ``encode``, ``upload``, ``report``;
+by the leader: ``assemble``, ``seal``, ``manifest``, ``commit``.
 """
 
 from __future__ import annotations
@@ -61,8 +61,8 @@ def judge_deadline(
 
     Args:
         record: A started epoch.
-        notes: This leader's notes of it.
-        heard_at: Session -> when this leader heard it last.
+        notes: This leader's in-memory progress of the epoch.
+        heard_at: Returns when a session's last message arrived.
         now: The deadline, or a little later.
     """
     names = missing(record)
@@ -94,12 +94,12 @@ def judge_deadline(
 
 
 def waiting_notes(names: list[str], notes: EpochNotes, now: Instant) -> tuple[WaitingNote, ...]:
-    """Where these participants are, in this order, as many as fit an entry of the ledger."""
-    found: list[WaitingNote] = []
+    """Describe the progress of these participants, in order, truncated to fit a ledger entry."""
+    waiting: list[WaitingNote] = []
     for name in names[:WAITING_NOTES_MAX]:
         progress = notes.progress.get(name)
         channels = notes.awaited(name)
-        found.append(
+        waiting.append(
             WaitingNote(
                 participant=name,
                 phase=progress.phase if progress is not None else FIRST_PHASE,
@@ -108,16 +108,16 @@ def waiting_notes(names: list[str], notes: EpochNotes, now: Instant) -> tuple[Wa
                 open_count=len(channels),
             )
         )
-    return tuple(found)
+    return tuple(waiting)
 
 
 def why(record: EpochRecord, notes: EpochNotes | None = None, now: Instant | None = None) -> dict[str, Any]:
-    """What ``cleancut epoch why`` says.
+    """Build the output of ``cleancut epoch why``.
 
     Args:
-        record: From the ledger.
-        notes: Of the leader, for an open epoch; None elsewhere.
-        now: With `notes`.
+        record: The epoch's ledger record.
+        notes: In-memory progress, which only the leader has, and only for an open epoch.
+        now: The current instant. Required with `notes`.
 
     Returns:
         ``{epoch, state, sentences, phases}``: phases are ``{participant, phase, ms}`` in order of time taken, longest
@@ -132,11 +132,11 @@ def why(record: EpochRecord, notes: EpochNotes | None = None, now: Instant | Non
         sentences.append("It is sealed: its manifest is being stored, then it is committed.")
         if notes is not None and notes.trouble:
             sentences.append(
-                "If its manifest cannot be made any more it is given up, unless the store has it: by itself after some seconds, "
-                f"at once by `cleancut epoch abort {record.epoch}`."
+                "If its manifest cannot be rebuilt and is not in the store, it is abandoned after a few seconds. "
+                f"To abandon it now, run `cleancut epoch abort {record.epoch}`."
             )
     if notes is not None and notes.trouble:
-        sentences.append(f"Last trouble: {notes.trouble}.")
+        sentences.append(f"Last error: {notes.trouble}.")
     sentences += _slowest(record)
     if len(record.terms) > 1:
         listed = ", ".join(str(term) for term in record.terms)
@@ -144,7 +144,7 @@ def why(record: EpochRecord, notes: EpochNotes | None = None, now: Instant | Non
     return {
         "epoch": record.epoch,  # its number
         "state": record.state,  # started, sealed, committed or aborted
-        "sentences": sentences,  # what there is to say
+        "sentences": sentences,  # the explanation
         # participant, phase, took_ms (older name: ms) and maybe channel, the longest first; "" is the leader
         "phases": _phase_rows(record, notes, now),
     }
@@ -247,7 +247,7 @@ def phase_steps(timings: dict[str, int]) -> dict[str, int]:
     """Durations of the phases from a report's timings.
 
     Args:
-        timings: ``record`` is a duration. The others are times since the cut, at which a phase ended and the next one began.
+        timings: ``record`` is a duration. The others are the times, since the cut, at which each phase ended.
 
     Returns:
         Nanoseconds by phase, in the order in which they ended.

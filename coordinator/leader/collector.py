@@ -1,21 +1,22 @@
-"""Removes from the store what no kept epoch needs.
+"""The store's garbage collector: a mark and sweep that deletes what no retained epoch needs.
 
 One round:
 
 1. List the store.
 2. Wait for the epochs that had started by then. Each listed object was written for one of them, or for an earlier one.
-3. Choose the epochs that stay (`coordinator.retention`, `coordinator.leader.needed_epochs`), and mark all that they name.
-4. Retire the others with one entry in the ledger.
-5. Delete their manifests, then the other listed objects without a mark. Repack packs that are mostly dead.
+3. Choose the epochs to keep (`coordinator.retention`, `coordinator.leader.needed_epochs`), and mark their objects.
+4. Retire the others with one ledger entry.
+5. Delete their manifests, then the other unmarked objects. Rewrite packs (files of many chunks) that are mostly dead.
 
-After step 4 nobody can name that garbage again (I15). A later epoch names only what a held epoch names, or objects of its own.
-These have new keys, because their bytes hold the epoch's number. So a delete may arrive any time later, even from a deposed leader.
+After step 4 the garbage can never be referenced again (invariant I15). A later epoch references only objects of a
+kept epoch, or new ones, whose keys differ because their bytes include the epoch number. A delete may therefore arrive
+arbitrarily late, even from a deposed leader.
 
-No epoch waits for a round. A round keeps no notes: after a crash the next one finds the same garbage. Only repacking writes to the
-store, so a round frees a full disk.
+Rounds never block epochs, and persist no progress: after a crash, the next round finds the same garbage. Only
+repacking writes to the store, so a round can free a full disk.
 
-The history needs no marks, so a job of its own tidies it (`protocol.history.tidy`): after every few epochs, and ahead of each
-round that somebody asks for.
+The turn history needs no marking. A separate job compacts it (`protocol.history.tidy`) every few epochs, and before
+each round that an operator requests.
 """
 
 from __future__ import annotations
@@ -47,44 +48,49 @@ if TYPE_CHECKING:
 
 _SECOND: Final = 1_000_000_000
 TIDIED_EVERY = 8
-"""Epochs. Each has left a segment of history for each busy participant."""
+"""Epochs between history compactions. Each epoch adds a history segment per busy participant."""
 TIDY_PAUSE_NS = 2 * _SECOND
-"""Epochs for callers come fifty times a second. Their segments cost less if many are merged at once."""
+"""Minimum time between compactions. Callers can trigger fifty epochs a second, and merging in bulk is cheaper."""
 _DELETED_AT_ONCE: Final = 32
 _REST_FACTOR: Final = 10
-"""The collector rests so many times as long as it has marked."""
+"""The cooldown after a round, as a multiple of the time spent marking."""
 UNCOLLECTED_MAX: Final = 1_000
-"""With more epochs than this since the last round, the store grows faster than it is cleared."""
+"""More epochs than this since the last round means that the collector is not keeping up."""
 _BY_ITSELF: Final = CollectRequested(request="")
 
 
 class Pace(msgspec.Struct, frozen=True, kw_only=True):
-    """When rounds begin by themselves. The times count from the end of the last round."""
+    """The schedule of automatic rounds. Delays count from the end of the last round."""
 
     epochs: int = 8
-    """After so many epochs, or after a quarter of as many as are kept, if that is more."""
+    """A round is due after this many epochs, or a quarter of the number retained if that is more."""
     pause_ns: int = _SECOND
-    """Never sooner."""
+    """The minimum delay."""
     retry_ns: int = 5 * _SECOND
-    """While rounds or epochs fail: the disk may be full."""
+    """The delay while rounds or epochs are failing, since the disk may be full."""
     period_ns: int = 600 * _SECOND
-    """Never later, unless the cluster is at rest."""
+    """The maximum delay, unless the cluster is idle."""
     vain_rounds: int = 2
-    """It is at rest when so many rounds have found nothing, and nothing has changed since the first of them began. One would
-    miss an object whose put was late."""
+    """The cluster is idle once this many rounds have found nothing, with no change since the first one started.
+    A single round could miss a delayed write."""
     by_itself: bool = True
-    """False: only on request."""
+    """If false, rounds run only on request."""
 
 
 class _Round(msgspec.Struct, kw_only=True):
+    """The progress of the current round."""
+
     asked: CollectRequested
     listed: Listed | None = None
     """Set while it waits for epochs."""
     through: int = 0
+    """The newest epoch when the listing finished."""
     marking_since: int = 0
     retire: RetireCommand | None = None
     going: list[int] = msgspec.field(default_factory=list)
+    """The epochs to retire."""
     held: dict[int, str] = msgspec.field(default_factory=dict)
+    """Epochs that outlive the retention rules because they are still needed -> the reason."""
     garbage: Garbage = msgspec.field(default_factory=lambda: Garbage({}, ()))
     stages: deque[deque[Job]] = msgspec.field(default_factory=deque)
     """A stage begins when the one before it is done."""
@@ -93,17 +99,17 @@ class _Round(msgspec.Struct, kw_only=True):
 
 
 class Collector:
-    """Part of `Leader`; acts only while it leads.
+    """Schedules and runs collection rounds. Part of `Leader`; active only while it leads.
 
     Args:
-        context: The leader's.
-        pace: None: the driver runs no jobs, and nothing is collected.
+        context: State shared by the leader's components.
+        pace: The schedule. None disables collection.
         stuck: Whether a sealed epoch cannot store its manifest.
-        restoring: The epoch of a restore that the ledger does not know yet.
+        restoring: The target epoch of a restore that is not in the ledger yet.
 
     Attributes:
-        trouble: Why the last round failed; "": it did not.
-        bases: Session -> its `Heartbeat.base`.
+        trouble: The last round's error, or "".
+        bases: Session -> the oldest epoch that it still builds on (`Heartbeat.base`).
     """
 
     def __init__(
@@ -115,36 +121,50 @@ class Collector:
         self._stuck = stuck
         self._round: _Round | None = None
         self._requests: deque[CollectRequested] = deque()
-        self._jobs = self._through = self._kept = self._rest_ns = self._ended_at = 0
+        self._jobs = 0
+        self._through = 0
+        """The newest epoch that the last round covered."""
+        self._kept = 0
+        self._rest_ns = 0
+        self._ended_at = 0
         self._soon = False
         self._seen: object = None
         """`_grounds` when the last round began."""
         self._vain = 0
-        """Rounds in a row that began with these, and have found nothing."""
+        """Consecutive rounds since that value changed that found no garbage."""
         self.trouble = ""
         self.bases: dict[int, int] = {}
-        self._tidying = self._tidied_through = self._tidies_from = 0
-        """The job that tidies the history, the newest epoch at the last look, and the earliest time for the next."""
+        self._tidying = 0
+        """The job number of the running history compaction, or 0."""
+        self._tidied_through = 0
+        """The newest committed epoch when compaction was last considered."""
+        self._tidies_from = 0
+        """The earliest instant for the next compaction."""
         self._had_history = False
         self._tidied_for: CollectRequested | None = None
         self._untidy = ""
-        """Why the last such job failed."""
+        """The last compaction's error; empty if there is none."""
 
     def begin(self, now: Instant) -> None:
-        """This leader's own entry is applied."""
+        """Reset for a new term, once this leader's `LeadCommand` is applied."""
         state = self._context.ledger.state
-        self._through, self._kept = state.collected_through, state.retention_in_force.keep_last
-        # It rests at first, because a new leader has participants to bring back.
-        self._ended_at, self._rest_ns, self.trouble = now, self._pace.retry_ns if self._pace else 0, ""
-        # The last leader may have ended in the middle of a round, or just after a change of the rules.
-        self._soon, self._seen = state.retention is not None, None
-        self._tidying, self._tidied_through = 0, state.committed
+        self._through = state.collected_through
+        self._kept = state.retention_in_force.keep_last
+        # Start with a cooldown, because a new leader is busy reconnecting participants.
+        self._ended_at = now
+        self._rest_ns = self._pace.retry_ns if self._pace else 0
+        self.trouble = ""
+        # The previous leader may have stopped in the middle of a round, or just after the rules changed.
+        self._soon = state.retention is not None
+        self._seen = None
+        self._tidying = 0
+        self._tidied_through = state.committed
 
     def end(self) -> None:
-        """Leadership is over. Jobs that run do no harm."""
+        """Reject pending requests after losing leadership. Running jobs are harmless and may finish."""
         for asked in (*self._requests, *([self._round.asked] if self._round else ())):
             if asked.request:
-                self._context.refuse(asked.request, "not-leader", "leadership was lost; the next leader goes on")
+                self._context.refuse(asked.request, "not-leader", "leadership was lost; the next leader will continue")
         self._requests.clear()
         self._round = None
         self.bases.clear()
@@ -168,12 +188,13 @@ class Collector:
     def _change_rules(self, event: RetentionChanged) -> None:
         context = self._context
         if context.proposals.busy("retain"):
-            context.refuse(event.request, "busy", "another change of retention is on its way")
+            context.refuse(event.request, "busy", "another retention change is in progress; try again")
         else:
             context.propose(("retain",), RetainCommand(rules=event.rules), request=event.request)
 
     def _readmit(self, event: ReadmitRequested) -> None:
-        context, round_ = self._context, self._round
+        context = self._context
+        round_ = self._round
         if context.proposals.busy("readmit") or context.proposals.busy("retire") or (round_ and round_.stages):
             context.refuse(event.request, "busy", "the store is being cleaned; try again")
             return
@@ -182,11 +203,11 @@ class Collector:
             self._start(round_.asked)  # it may have chosen this epoch's objects as garbage
 
     def look_soon(self) -> None:
-        """Fewer epochs may be kept now."""
+        """Schedule a round soon, because fewer epochs may need to be kept."""
         self._soon = True
 
     def requested(self, event: CollectRequested | RetentionChanged | ReadmitRequested) -> None:
-        """An operator sets the rules, has an epoch kept again, or asks for a round, which begins after the one that runs."""
+        """Handle an operator's request to change retention, readmit a retired epoch, or queue a round."""
         if isinstance(event, ReadmitRequested):
             self._readmit(event)
         elif not isinstance(event, CollectRequested):
@@ -199,15 +220,18 @@ class Collector:
             self._requests.append(event)
 
     def job_ended(self, event: JobEnded, now: Instant) -> None:
-        """A job has its outcome."""
-        round_, outcome = self._round, event.outcome
+        """Advance the round with the outcome of a job."""
+        round_ = self._round
+        outcome = event.outcome
         if event.number == self._tidying:
-            self._tidying, self._untidy = 0, outcome.cause if isinstance(outcome, Failed) else ""
+            self._tidying = 0
+            self._untidy = outcome.cause if isinstance(outcome, Failed) else ""
         if round_ is None or event.number not in round_.running:
             return
         round_.running.remove(event.number)
         if isinstance(outcome, Listed):
-            round_.listed, round_.through = outcome, self._context.ledger.state.epoch
+            round_.listed = outcome
+            round_.through = self._context.ledger.state.epoch
             return
         if round_.retire is not None and not round_.stages:
             self._rest_ns = _REST_FACTOR * (now - round_.marking_since)
@@ -219,7 +243,7 @@ class Collector:
         self._sweep(round_, now)
 
     def retired(self, result: Result, now: Instant) -> None:
-        """The ledger has judged the round's entry."""
+        """Start sweeping once the ledger has retired the epochs. If it refused, restart the round."""
         round_ = self._round
         assert round_ is not None
         if not result["ok"]:
@@ -231,15 +255,16 @@ class Collector:
         round_.stages.extend((_deletes(manifests), _deletes(others), deque(round_.garbage.repacks)))
         self._sweep(round_, now)
 
-    # --- the level ----------------------------------------------------------------------------------------------------
+    # --- reconciliation -----------------------------------------------------------------------------------------------
 
     def keep(self, now: Instant) -> None:
-        """Do what is missing."""
+        """Advance the current round, or start one if it is due."""
         round_ = self._round
         if self._context.proposals.busy("readmit"):
             return
         if round_ is not None and round_.listed is not None and not self._uploads_go_on(round_.through):
-            listed, round_.listed = round_.listed, None
+            listed = round_.listed
+            round_.listed = None
             self._mark(round_, listed, now)
         self._tidy(now)
         if self._round is None:
@@ -253,31 +278,34 @@ class Collector:
                     self._start(_BY_ITSELF)
 
     def _at_rest(self) -> bool:
-        """Whether a round would find nothing. The rules do not go by the present time, so waiting alone makes no garbage."""
+        """Whether a round would find nothing. Retention ignores the current time, so waiting creates no garbage."""
         assert self._pace is not None, "a round is due"
         urged = self._soon or self._stuck() or self._context.ledger.state.failures
         return not urged and self._vain >= self._pace.vain_rounds and self._seen == self._grounds()
 
     def _grounds(self) -> object:
-        """What makes garbage when it changes."""
+        """Return a fingerprint of the state whose changes can create garbage."""
         ledger = self._context.ledger
-        state, holds = ledger.state, held(ledger, self.bases)
+        state = ledger.state
+        holds = held(ledger, self.bases)
         return state.epoch, state.ended_through, state.incarnation, state.suspended, set(holds), self._restoring()
 
     def _tidy(self, now: Instant) -> None:
         ledger = self._context.ledger
-        committed, keep_ns = ledger.state.committed, ledger.policy.keep_history_ns
+        committed = ledger.state.committed
+        keep_ns = ledger.policy.keep_history_ns
         self._had_history |= bool(keep_ns)
         if self._tidying or self._pace is None:
             return
         asked = self._requests[0] if self._requests and self._round is None else None
         thorough = asked is not None and asked is not self._tidied_for and not asked.dry_run
-        # By the numbers of epochs, so that it also happens to a program that only ever takes a few.
+        # Based on epoch numbers, so that it also triggers for programs that take only a few epochs per run.
         due = self._had_history and committed // TIDIED_EVERY > self._tidied_through // TIDIED_EVERY
         self._tidied_through = committed
         if thorough or (due and self._pace.by_itself and now >= self._tidies_from):
             self._tidying = self._jobs = self._jobs + 1
-            self._tidied_for, self._tidies_from = asked, now + TIDY_PAUSE_NS
+            self._tidied_for = asked
+            self._tidies_from = now + TIDY_PAUSE_NS
             newest = ledger.state.epochs.get(committed)
             job = Tidy(
                 now_us=0 if newest is None else newest.started_at // 1000,
@@ -290,7 +318,8 @@ class Collector:
 
     def next_instant(self) -> Iterator[Instant]:
         """When the next round is due."""
-        pace, state = self._pace, self._context.ledger.state
+        pace = self._pace
+        state = self._context.ledger.state
         if (
             pace is None
             or not pace.by_itself
@@ -310,7 +339,8 @@ class Collector:
     def _start(self, asked: CollectRequested) -> None:
         self._round = _Round(asked=asked)
         if (grounds := self._grounds()) != self._seen:
-            self._seen, self._vain = grounds, 0
+            self._seen = grounds
+            self._vain = 0
         self._soon = self._soon and asked.dry_run
         self._run(self._round, ListStore())
 
@@ -320,12 +350,13 @@ class Collector:
         self._context.out.append(RunJob(number=self._jobs, job=job))
 
     def _uploads_go_on(self, through: int) -> bool:
-        """Whether to wait for an epoch. A sealed one that is stuck may itself wait for room."""
+        """Whether marking must wait for an open epoch. A stuck sealed one is skipped: it may need the disk space."""
         states = {record.state for record in self._context.ledger.epochs.open() if record.epoch <= through}
         return STARTED in states or (SEALED in states and not self._stuck())
 
     def _mark(self, round_: _Round, listed: Listed, now: Instant) -> None:
-        ledger, asked = self._context.ledger, round_.asked
+        ledger = self._context.ledger
+        asked = round_.asked
         state = ledger.state
         rules = asked.rules or state.retention_in_force
         if refusal := self._choose(round_, rules, listed):
@@ -336,7 +367,8 @@ class Collector:
         kept = [record for record in ledger.retirement.kept() if record.epoch not in going]
         sealed = [record for record in ledger.epochs.open() if record.state == SEALED]
         reported = [member.snapshot for record in sealed for member in record.members.values()]
-        round_.marking_since, self._kept = now, len(kept)
+        round_.marking_since = now
+        self._kept = len(kept)
         job = Mark(
             listed=listed.sizes,
             thorough=asked.thorough,
@@ -356,9 +388,10 @@ class Collector:
         self._run(round_, job)
 
     def _choose(self, round_: _Round, rules: Retention, listed: Listed) -> str:
-        """Choose the epochs that go. Returns why one that the operator gives up cannot go, or ""."""
-        ledger, give_up = self._context.ledger, round_.asked.give_up
-        self.bases = {each.session: self.bases.get(each.session, 0) for each in ledger.state.topology.members}
+        """Choose the epochs to retire. Return "", or why an epoch that the operator named cannot be retired."""
+        ledger = self._context.ledger
+        give_up = round_.asked.give_up
+        self.bases = {member.session: self.bases.get(member.session, 0) for member in ledger.state.topology.members}
         started_at = {record.epoch: record.started_at for record in ledger.retirement.kept()}
         holds = held(ledger, self.bases, given_up=give_up)
         if restored := self._restoring():
@@ -366,7 +399,7 @@ class Collector:
         for epoch in give_up:
             forgotten = 0 < epoch <= round_.through and epoch not in ledger.state.epochs
             if epoch in holds or not (epoch in started_at or (forgotten and manifest_key(epoch) in listed.sizes)):
-                return f"epoch {epoch} cannot be given up: {holds.get(epoch, 'it is no kept epoch')}"
+                return f"epoch {epoch} cannot be given up: {holds.get(epoch, 'it is not a retained epoch')}"
         stay = wanted(rules, {epoch: at for epoch, at in started_at.items() if epoch not in give_up})
         round_.held = {epoch: holds[epoch] for epoch in started_at if epoch in holds and epoch not in stay}
         # The objects of later epochs are not in the listing, so these epochs are left to the next round.
@@ -382,7 +415,7 @@ class Collector:
         return ""
 
     def _marked(self, round_: _Round, garbage: Garbage, now: Instant) -> None:
-        # A listing may lack a manifest. It must go all the same, before its objects do.
+        # The listing may have missed a manifest. It must still be deleted before its objects are.
         unlisted = dict.fromkeys(map(manifest_key, round_.going), 0)
         round_.garbage = Garbage({**unlisted, **garbage.sizes}, garbage.repacks)
         if round_.asked.dry_run or not (round_.going or garbage.sizes or garbage.repacks):
@@ -395,9 +428,9 @@ class Collector:
         stages = round_.stages
         while stages and not (stages[0] or round_.running or round_.failures):
             stages.popleft()
-        at_once = 1 if len(stages) == 1 else COLLECTOR_JOBS_MAX  # a repack has its whole pack in memory
-        # One bad object does not keep the rest of its stage. Many failures mean that the store is down.
-        while stages and stages[0] and len(round_.running) < at_once and len(round_.failures) < COLLECTOR_JOBS_MAX:
+        concurrency = 1 if len(stages) == 1 else COLLECTOR_JOBS_MAX  # a repack has its whole pack in memory
+        # One bad object does not block the rest of its stage. Many failures mean that the store is down.
+        while stages and stages[0] and len(round_.running) < concurrency and len(round_.failures) < COLLECTOR_JOBS_MAX:
             self._run(round_, stages[0].popleft())
         if not round_.running:
             self._finish(round_, now)
@@ -408,11 +441,13 @@ class Collector:
         result = {"ok": False, "code": "not-collected", "sentence": failure} if failure else report(round_, self._kept)
         if not round_.asked.dry_run:
             self._context.out.append(RoundEnded(result=result, again=bool(failure and self.trouble)))
-            self.trouble, self._ended_at, self._through = failure, now, round_.through
+            self.trouble = failure
+            self._ended_at = now
+            self._through = round_.through
             self._vain = 0 if failure or round_.garbage.sizes or round_.garbage.repacks else self._vain + 1
         if round_.asked.request:
             if self._untidy and round_.asked is self._tidied_for and not failure:
-                sentence = f"old epochs are removed, but the history is not tidied: {self._untidy}"
+                sentence = f"old epochs were removed, but compacting the history failed: {self._untidy}"
                 result = {"ok": False, "code": "not-collected", "sentence": sentence}
             self._context.answer(round_.asked.request, **result)
 
@@ -427,10 +462,10 @@ def report(round_: _Round, kept: int) -> dict[str, Any]:
     return {
         "ok": True,  # always
         "dry_run": round_.asked.dry_run,  # whether nothing was changed
-        "epochs": sorted(filter(None, map(epoch_of_key, garbage.sizes))),  # that go
-        "objects": dict(garbage.sizes),  # key -> bytes, of all that is deleted
-        "repacked": {pack_key(job.pack): job.frees for job in garbage.repacks},  # key -> bytes that the pack loses
-        "freed_bytes": sum(garbage.sizes.values()) + sum(job.frees for job in garbage.repacks),  # by both
+        "epochs": sorted(filter(None, map(epoch_of_key, garbage.sizes))),  # the deleted epochs
+        "objects": dict(garbage.sizes),  # key -> bytes, for each deleted object
+        "repacked": {pack_key(job.pack): job.frees for job in garbage.repacks},  # key -> bytes freed in that pack
+        "freed_bytes": sum(garbage.sizes.values()) + sum(job.frees for job in garbage.repacks),  # in total
         "kept": kept,  # how many epochs can still be restored
         "held": {str(epoch): why for epoch, why in round_.held.items()},  # epoch that no rule keeps -> why it stays
     }

@@ -1,4 +1,4 @@
-"""The collector's jobs in the store, and their outcomes. `coordinator.runtime.collector.work` carries them out."""
+"""The garbage collector's store jobs and their outcomes. `coordinator.runtime.collector.work` executes them."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ class ListStore(msgspec.Struct, frozen=True):
 
 
 class Listed(msgspec.Struct, frozen=True):
-    """Keys and temporary files, with their bytes."""
+    """The size in bytes of every object and temporary file, by key."""
 
     sizes: Mapping[str, int]
 
 
 class Mark(msgspec.Struct, frozen=True, kw_only=True):
-    """Find what is listed and not named. Only reads. Gives `Garbage`."""
+    """Find the listed objects that no kept epoch references. Read-only. Gives `Garbage`."""
 
     listed: Mapping[str, int]
     through: int
@@ -30,21 +30,21 @@ class Mark(msgspec.Struct, frozen=True, kw_only=True):
     kept: Mapping[int, str]
     """Epoch -> digest of its manifest."""
     started_at: Mapping[int, int]
-    """Of the kept epochs."""
+    """Kept epoch -> its start time."""
     retired: frozenset[int]
-    """Before, or in this round."""
+    """Epochs that were retired earlier, or will be in this round."""
     uncommitted: frozenset[int]
-    """What lies under the manifest's key of these stays, with all that it names."""
+    """Epochs without a commit. An object under their manifest key is kept, with everything it references."""
     skipped: tuple[tuple[int, int], ...] = ()
-    """Runs of numbers that this ledger has never given to an epoch."""
+    """Ranges of epoch numbers that this ledger never assigned."""
     snapshots: tuple[str, ...]
     """Local snapshots of suspended agents and of sealed epochs."""
     unfinished: bool
-    """A sealed epoch may have listed objects that only its missing manifest names."""
+    """Some listed objects may be referenced only by a sealed epoch's manifest, which is not stored yet."""
     thorough: bool
-    """As in `coordinator.leader.events.CollectRequested`."""
+    """Repack every pack that has a dead chunk."""
     rules: Retention
-    """For stored epochs that the ledger has forgotten."""
+    """The retention rules, applied to stored epochs that the ledger no longer lists."""
 
 
 class Repack(msgspec.Struct, frozen=True):
@@ -60,7 +60,7 @@ class Repack(msgspec.Struct, frozen=True):
 
 
 class Garbage(msgspec.Struct, frozen=True):
-    """What can go."""
+    """The objects to delete (key -> bytes) and the packs to rewrite."""
 
     sizes: Mapping[str, int]
     repacks: tuple[Repack, ...]
@@ -77,7 +77,7 @@ class Done(msgspec.Struct, frozen=True):
 
 
 class Failed(msgspec.Struct, frozen=True):
-    """Any job may end so. A change in the store may still happen, at any later time."""
+    """The job failed. Its writes or deletes may still take effect at any later time."""
 
     cause: str
 

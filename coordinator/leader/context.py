@@ -27,20 +27,20 @@ class LeaderContext:
         self, ledger: Ledger, *, client: str, lease_ns: int, ages: Ages | None = None, in_database: bool = False
     ) -> None:
         self.in_database = in_database
-        """See `Leader`."""
+        """Whether the ledger and all participants' logs share one database."""
         self.ledger = ledger
         """For reading only."""
         self.ages = ages if ages is not None else Ages()
         self.proposals = Proposals(client)
         self.leases = Leases(ledger, lease_ns)
         self.term = 0
-        """Of this leader; 0 while it does not lead."""
+        """This leader's term, or 0 while it is not leading."""
         self.out: list[Effect] = []
         self.before_abort: Callable[[], None] = lambda: None
-        """Proposes what belongs into the records of open epochs. Called ahead of each command that may abort one."""
+        """Proposes buffered reports. Called before any command that may abort an epoch, so its record has them."""
 
     def take_effects(self) -> tuple[Effect, ...]:
-        """The effects of the step."""
+        """Return and clear the effects of the current step."""
         effects = tuple(self.out)
         self.out.clear()
         return effects
@@ -54,7 +54,7 @@ class LeaderContext:
         spacing: Spacing | None = None,
         again: EpochTriggered | RestoreRequested | None = None,
     ) -> None:
-        """Propose a command in this leader's term. Its slot must be free."""
+        """Propose a command in this leader's term. No other proposal with the key `slot` may be pending."""
         if isinstance(command, AbortCommand | MarkLostCommand | RollbackCommand):
             self.before_abort()
         self.out.extend(
@@ -62,7 +62,7 @@ class LeaderContext:
         )
 
     def send(self, session: int, message: FromLeader) -> None:
-        """Send to a session, if it is connected. If not, it is told everything when it registers again."""
+        """Send to a session if it is connected. Otherwise it catches up when it registers again."""
         lease = self.leases.lease(session)
         if lease is not None and lease.connection is not None:
             self.out.append(Send(connection=lease.connection, message=message))

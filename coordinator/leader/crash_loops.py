@@ -1,9 +1,9 @@
-"""What the leader does about a series of crashes: automatic rollbacks within the policy's window.
+"""Adapts timing to a crash loop: a *series* of automatic rollbacks within the policy's window.
 
-* Each of them halves the time between epochs, so that the next one undoes less. It grows back while nothing crashes.
-* A rollback waits only if no epoch was committed since the one before, because then that one did not help. Any other wait
-  would add to the work that is undone.
-* The wait counts from the rollback before, so a crash long after a series waits for nothing.
+* Each rollback halves the epoch interval, so that the next one undoes less. It grows back while nothing crashes.
+* A rollback backs off only if no epoch was committed since the previous one, which therefore did not help. Any other
+  delay would only add to the work that is undone.
+* The backoff counts from the previous rollback, so a crash long after a series is handled immediately.
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ def rollback_not_before(context: LeaderContext) -> Instant:
     if newest is None or newest.epoch != context.ledger.lineage.recovery_epoch:
         return Instant(0)
     series = context.ledger.rollbacks.series(newest.started_at)
-    in_vain = sum(before.epoch == after.epoch for before, after in pairwise(series))
-    if not in_vain:
+    repeats = sum(before.epoch == after.epoch for before, after in pairwise(series))
+    if not repeats:
         return Instant(0)
-    return Instant(began + min(newest.took_ns + (ROLLBACK_PAUSE_NS << (in_vain - 1)), ROLLBACK_PAUSE_NS_MAX))
+    return Instant(began + min(newest.took_ns + (ROLLBACK_PAUSE_NS << (repeats - 1)), ROLLBACK_PAUSE_NS_MAX))
 
 
 def epoch_due(context: LeaderContext, *, last_started: Instant, by_policy: Instant) -> Instant:

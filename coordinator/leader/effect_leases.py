@@ -1,4 +1,9 @@
-"""The leader's part in effect leases (`protocol.control.lease`): it tells participants the rule, and renews their leases."""
+"""Renews effect leases, and announces the rule that governs them (`protocol.control.lease`).
+
+An effect lease is the time in which a participant may start steps that must not be repeated. The rule is ``strict``
+if a partitioned participant's agents could move to another host, ``lenient`` if they cannot, and ``none`` if no lease
+is needed.
+"""
 
 from __future__ import annotations
 
@@ -16,12 +21,12 @@ if TYPE_CHECKING:
 
 
 class EffectLeases:
-    """Part of `Leader`.
+    """The component of `Leader` that grants effect leases.
 
     Args:
-        context: Shared with the other parts.
-        needed: Participants may be cut off from this coordinator.
-        is_unrivalled: See `Leader`.
+        context: State shared by the leader's components.
+        needed: Whether participants can be partitioned from this coordinator.
+        is_unrivalled: For a leader elected in a database: whether no other worker can be leading at an instant.
     """
 
     def __init__(self, context: LeaderContext, *, needed: bool, is_unrivalled: Callable[[int], bool] | None) -> None:
@@ -29,20 +34,21 @@ class EffectLeases:
         self._context = context
         self._needed = needed
         self._takers = -1, False
-        """The ledger's `membership`, and whether a participant took agents of others then."""
+        """Cache: the ledger's `membership` version, and whether any participant can take over agents."""
         self._told: LeaseRule = "none"
 
     @property
     def rule(self) -> LeaseRule:
         """The rule that holds now."""
-        state, policy = self._context.ledger.state, self._context.ledger.policy
+        state = self._context.ledger.state
+        policy = self._context.ledger.policy
         if not self._needed or policy.recovery == "off":
             return "none"
         if policy.takeover_after_ns:
             return "strict"
-        # No time gives agents away, but an operator's restore gives them to whoever takes their kind.
+        # Automatic takeover is off, but an operator's restore still moves agents to any host of their kind.
         if self._takers[0] != state.membership:
-            self._takers = state.membership, any(each.kinds or each.hosts for each in state.participants.values())
+            self._takers = state.membership, any(record.kinds or record.hosts for record in state.participants.values())
         return "strict" if self._takers[1] else "lenient"
 
     def rule_for(self, session: int) -> LeaseRule:
@@ -60,7 +66,7 @@ class EffectLeases:
             self._send(lease.session, asked_at)
 
     def keep(self) -> None:
-        """Tell all sessions if the rule has changed."""
+        """Notify all sessions if the rule has changed."""
         rule = self.rule
         if rule != self._told:
             self._told = rule

@@ -1,33 +1,32 @@
-"""The leader's work on epochs: orders, reports, deadline, assembling, seal, manifest, commit, announcements.
+"""Drives each epoch (one global snapshot) from its start to its commit or abort.
 
-After each event `keep` compares the ledger with the notes of this leader and does what
-is missing. So a leader that takes over in the middle of an epoch runs the same code as the one that started it:
+After every event, `keep` compares the ledger with this leader's in-memory progress (`EpochNotes`) and takes the next
+action. A leader that takes over in the middle of an epoch therefore runs the same code as the one that started it:
 
 =========  ==================================================================================================
-state      what is missing
+state      next actions
 =========  ==================================================================================================
-started    start orders to members that have not reported; all reports in: assemble, then seal
-           (`coordinator.leader.reports`); deadline: abort, with whom and why
-sealed     the members are told; the manifest is made (a new leader makes the same bytes again), stored
-           (create-only), then commit. If it cannot be made any more, its key in the store is taken, and the epoch
-           is forsaken
-ended      the members are told
+started    Send `StartEpoch` to members that have not reported. Once all have, assemble the manifest and *seal*
+           the epoch, which fixes the manifest's digest in the ledger. At the deadline, abort.
+sealed     Notify the members, store the manifest (create-only), then commit. A new leader first rebuilds the
+           same bytes. If it cannot, abandon the epoch.
+ended      Notify the members.
 =========  ==================================================================================================
 
-A sealed epoch is not aborted. While the store fails, the leader tries to store the manifest for as long as it takes
-(`trouble` says so), and the epoch commits once the store works again.
+A sealed epoch is never aborted. While the store is failing, the leader retries indefinitely and shows the error in
+`trouble`.
 
-One case never gets better: a new leader has to make the manifest again, and a local snapshot for it is damaged or gone.
-Such an epoch could not be restored anyway. While it is open no other epoch starts and nothing is rolled back. So it is
-*forsaken*. An earlier leader may still have the right bytes and be about to store them, therefore the store decides:
-`ForsakeManifest` takes the manifest's key, create-only, or finds the manifest there. If it took the key, the epoch ends
-without a commit (`ForsakeCommand`). If it found the manifest, the epoch commits. The *tombstone* under that key stays, to
-refuse late puts. No copy of the manifest is kept to finish such an epoch with: its commit would release outputs that the
-next rollback goes back behind.
+One failure is permanent: a new leader must rebuild the manifest, but a local snapshot is damaged or missing. Such an
+epoch could never be restored, and while open it blocks other epochs and rollbacks. So it is abandoned, which the
+ledger calls *forsaken*. A previous leader may still be about to store the right bytes, so the store decides:
+`ForsakeManifest` writes a tombstone under the manifest's key, create-only. If that succeeds, the epoch ends without a
+commit (`ForsakeCommand`), and the tombstone stays to reject late writes. If the manifest is already there, the epoch
+commits. No spare copy of the manifest is kept on purpose: committing such an epoch would release outputs that the
+next rollback undoes.
 
-Assembling waits until no earlier epoch is merely started, because the manifest names the one before.
+Assembly waits until no earlier epoch is still in state ``started``, because a manifest references its predecessor.
 
-Chandy and Lamport leave open how the parts of a snapshot are collected. This file does it.
+This is the collection step that Chandy and Lamport leave unspecified.
 """
 
 from __future__ import annotations
@@ -83,7 +82,7 @@ if TYPE_CHECKING:
 
 
 class Epochs:
-    """All open epochs of one leader. Part of `Leader`; acts only while it leads."""
+    """All open epochs of one leader. Part of `Leader`; active only while it leads."""
 
     def __init__(self, context: LeaderContext) -> None:
         self._context = context
@@ -95,17 +94,17 @@ class Epochs:
         self._known = KnownObjects()
 
     def begin(self) -> None:
-        """This leader's own entry is applied."""
+        """Reset for a new term, once this leader's `LeadCommand` is applied."""
         self.notes.clear()
         self.last_ended = None
         self._known = KnownObjects()
 
     def end(self) -> None:
-        """Leadership is over. An operator who waits for an epoch to be forsaken is told that the outcome is not known."""
+        """After losing leadership, report an unknown outcome to operators who asked to abandon an epoch."""
         for notes in self.notes.values():
-            self._answer_forsaking(notes, "unknown-outcome", "leadership was lost on the way")
+            self._answer_forsaking(notes, "unknown-outcome", "leadership was lost before the outcome was known")
 
-    # --- messages of participants -----------------------------------------------------------------------------------
+    # --- messages from participants -----------------------------------------------------------------------------------
 
     def report(self, lease: Lease, message: LocalReport, now: Instant) -> None:
         """A participant's local snapshot is durable. Its report waits for the seal, or for a batch."""
@@ -121,7 +120,7 @@ class Epochs:
             or message.incarnation != record.incarnation
             or (member.snapshot and member.snapshot != message.snapshot)
         ):
-            self._refuse_report(lease.session, message.epoch, "it is not of this epoch's member and session")
+            self._refuse_report(lease.session, message.epoch, "it does not match this epoch's member and session")
             return
         if member.snapshot:  # the report was repeated, so it is answered again
             if record.state == SEALED:
@@ -142,7 +141,7 @@ class Epochs:
             base=message.base,
         )
         try:
-            # The ledger refuses a batch as a whole, so one bad report would cost the others theirs.
+            # The ledger rejects a batch as a whole, so one invalid report would lose the others too.
             msgspec.convert(msgspec.to_builtins(report), Report)
         except (msgspec.ValidationError, OverflowError) as error:
             self._refuse_report(lease.session, message.epoch, f"it cannot be recorded: {error}")
@@ -170,7 +169,7 @@ class Epochs:
         )
 
     def progress(self, lease: Lease, message: EpochProgress, now: Instant) -> None:
-        """A participant says how far it is."""
+        """Record the phase that a participant has reached."""
         record = self._context.ledger.epochs.get(message.epoch)
         if record is None or record.state != STARTED:
             return
@@ -182,14 +181,14 @@ class Epochs:
             markers.told(self._context, record, notes, lease.participant, message.marked)
 
     def heartbeat(self, session: int, open_epochs: tuple[int, ...]) -> None:
-        """A participant says which epochs it takes for open. It is told of those that have ended."""
+        """Notify a participant of any epoch that it considers open but that has ended."""
         for number in open_epochs[:16]:
             record = self._context.ledger.epochs.get(number)
             if record is None or not record.open:
                 self._tell_end(session, number, is_report=False)
 
     def brief(self, session: int, now: Instant) -> None:
-        """Tell a participant that has just registered where the epochs stand."""
+        """Send the state of recent epochs to a participant that has just registered."""
         state = self._context.ledger.state
         for number in sorted({state.committed, *range(state.ended_through + 1, state.epoch + 1)}):
             record = state.epochs.get(number)
@@ -205,7 +204,7 @@ class Epochs:
             elif not record.open:
                 self._tell_end(session, number, is_report=False)
 
-    # --- answers of the driver --------------------------------------------------------------------------------------
+    # --- results from the driver --------------------------------------------------------------------------------------
 
     def assembled(self, event: CutAssembled, now: Instant) -> None:
         """The cut passed the check."""
@@ -216,13 +215,14 @@ class Epochs:
         record = self._context.ledger.epochs.get(event.epoch)
         assert record is not None
         if record.state == SEALED and event.digest != record.manifest:
-            # The same objects and entries give the same bytes. If they do not, another build or another secret may have made the
-            # sealed manifest, and nothing may be written (I9).
+            # Assembly is deterministic, so another build or secret may have produced the sealed manifest. Only the
+            # sealed bytes may ever be stored (invariant I9).
             notes.refused("", f"the manifest made here is {event.digest}, but {record.manifest} is sealed", now)
             return
         notes.assembled = event
         self._known.assembled(event)
-        notes.refusals, notes.refused_since = 0, None
+        notes.refusals = 0
+        notes.refused_since = None
         notes.trouble = ""
         notes.phases["assemble"] = event.took_ns
         notes.retry_at = None
@@ -230,7 +230,7 @@ class Epochs:
     def refused(self, event: CutRefused, now: Instant) -> None:
         """The cut did not pass the check. A started epoch aborts.
 
-        A sealed one gets some time, because its objects were good once.
+        A sealed epoch is retried for a while, because its objects were valid once.
         """
         notes = self.notes.get(event.epoch)
         record = self._context.ledger.epochs.get(event.epoch)
@@ -275,7 +275,7 @@ class Epochs:
         notes.phases["manifest"] = event.took_ns
 
     def not_stored(self, event: ManifestFailed, now: Instant) -> None:
-        """The manifest could not be stored, or its key not be taken: try again for as long as it takes."""
+        """Schedule a retry after the manifest or its tombstone could not be written."""
         notes = self.notes.get(event.epoch)
         if notes is not None:
             notes.storing = False
@@ -283,10 +283,10 @@ class Epochs:
             if notes.forsaking is not None and notes.forsaking.phase == "operator":
                 # Forget the operator's request: when the store answers again, the epoch may be able to commit.
                 notes.forsaking = None
-            self._answer_forsaking(notes, "store", f"the store has to agree, and did not: {event.cause}")
+            self._answer_forsaking(notes, "store", f"cannot mark the epoch as abandoned in the store: {event.cause}")
 
     def not_storable(self, event: ManifestRefused) -> None:
-        """Another object lies under the manifest's key, and stays there."""
+        """Abandon the epoch, because a different object permanently occupies its manifest's key."""
         notes = self.notes.get(event.epoch)
         if notes is not None:
             notes.storing = False
@@ -301,27 +301,27 @@ class Epochs:
         if notes is not None and record is not None and event.digest == record.manifest:
             notes.storing = False
             notes.forsaken = True
-            # The order may come from an earlier leadership of this process, so the reason may be another one now, or none.
-            why = notes.trouble or "its key in the store is taken: it gets no manifest any more"
+            # The request may date from an earlier term of this process, so its original reason may be gone.
+            why = notes.trouble or "its key in the store is taken, so its manifest can no longer be written"
             notes.forsaking = notes.forsaking or AbortRecord(participant="", phase="manifest", cause=why)
             notes.retry_at = None
 
     def reports_applied(self, result: Result) -> None:
-        """The ledger has judged a batch of reports."""
+        """Notify the participants whose reports the ledger rejected."""
         for outcome in result.get("outcomes", ()):
             record = self._context.ledger.epochs.get(outcome["epoch"])
             member = record.members.get(outcome["participant"]) if record is not None else None
             if member is None or outcome["outcome"] in ("accepted", "duplicate"):
-                continue  # the participant hears of it when the epoch ends
+                continue  # the participant is notified when the epoch ends
             if outcome["outcome"] == "late":
                 self._tell_end(member.session, outcome["epoch"], is_report=True)
             else:
                 self._refuse_report(member.session, outcome["epoch"], f"it is {outcome['outcome']}")
 
-    # --- the level --------------------------------------------------------------------------------------------------
+    # --- reconciliation -----------------------------------------------------------------------------------------------
 
     def keep(self, now: Instant) -> None:
-        """Do what is missing for every open epoch, and announce those that have ended."""
+        """Advance every open epoch, and announce those that have ended."""
         ledger = self._context.ledger
         for number in list(self.notes):
             record = ledger.epochs.get(number)
@@ -338,22 +338,22 @@ class Epochs:
                 self._keep_sealed(record, notes, now)
 
     def with_reports(self, record: EpochRecord) -> EpochRecord:
-        """The record of an epoch, with the reports that wait here."""
+        """Return the epoch's record including the reports that are still buffered here."""
         notes = self.notes.get(record.epoch)
         return record if notes is None else notes.reports.added_to(record)
 
     def where(self, participant: str, now: Instant) -> tuple[int, tuple[WaitingNote, ...], int]:
-        """Where the members of a participant's newest open epoch are; see `Members`."""
+        """Return a participant's newest started epoch (or 0), and the progress and count of its unreported members."""
         for record in reversed(self._context.ledger.epochs.open()):
             notes = self.notes.get(record.epoch)
             if record.state == STARTED and participant in record.members and notes is not None:
-                # The participant that is asked about comes first, because the others may only be waiting for its markers.
+                # This participant comes first, because the others may only be waiting for its markers.
                 names = sorted(missing(self.with_reports(record)), key=lambda name: (name != participant, name))
                 return record.epoch, waiting_notes(names, notes, now), len(names)
         return 0, (), 0
 
     def _notes_of(self, record: EpochRecord, now: Instant) -> EpochNotes:
-        """This leader's notes. When it sees the epoch for the first time, the members get their orders."""
+        """Return the epoch's progress. The first call creates it, and sends `StartEpoch` to the members."""
         notes = self.notes.get(record.epoch)
         if notes is None:
             notes = begin_notes(record, now)
@@ -390,7 +390,7 @@ class Epochs:
                 notes.complete_at = now
                 notes.phases["collect"] = notes.elapsed_ns(now)
             if notes.assembled is not None and notes.assembled.previous != self._context.ledger.state.sealed_manifest:
-                notes.assembled = None  # refused as `chain-moved`: the manifest names another one before it
+                notes.assembled = None  # its predecessor has changed, so the ledger would refuse it (`chain-moved`)
             if not earlier_started:
                 self._assemble_or_seal(record, notes, now)
         self._propose_due_reports(notes, now)
@@ -471,6 +471,7 @@ class Epochs:
                     )
                 )
         elif context.ledger.epochs.open()[0] is record and not context.proposals.busy("commit", str(record.epoch)):
+            # Commit only once the manifest is durable, and only in epoch order.
             context.propose(
                 ("commit", str(record.epoch)),
                 CommitCommand(
@@ -482,7 +483,8 @@ class Epochs:
             )
 
     def _propose_forsake(self, record: EpochRecord, notes: EpochNotes, now: Instant) -> None:
-        context, why = self._context, notes.forsaking
+        context = self._context
+        why = notes.forsaking
         if context.proposals.busy("forsake", str(record.epoch)):
             return
         assert why is not None
@@ -501,11 +503,11 @@ class Epochs:
         notes.forsake_request = ""
 
     def forsake(self, record: EpochRecord, cause: str, now: Instant, request: str) -> bool:
-        """An operator wants a sealed epoch to end. False if nothing is wrong with it, because it is about to commit."""
+        """Abandon a sealed epoch for an operator. Return False if it is healthy, and so about to commit."""
         notes = self._notes_of(record, now)
         if notes.stored or not notes.trouble:
             return False
-        self._answer_forsaking(notes, "busy", "somebody else asked for the same")
+        self._answer_forsaking(notes, "busy", "superseded by another request to abort this epoch")
         why = f"{cause}; it was sealed, and: {notes.trouble}"
         notes.forsaking = AbortRecord(participant="", phase="operator", cause=why)
         notes.forsake_request = request
@@ -513,7 +515,8 @@ class Epochs:
         return True
 
     def _answer_forsaking(self, notes: EpochNotes, code: str, text: str) -> None:
-        request, notes.forsake_request = notes.forsake_request, ""
+        request = notes.forsake_request
+        notes.forsake_request = ""
         if request:
             self._context.refuse(request, code, text)
 
@@ -542,8 +545,9 @@ class Epochs:
         return True
 
     def _propose_due_reports(self, notes: EpochNotes, now: Instant) -> None:
-        """Propose reports that cannot wait for the seal. While a batch is on its way, the next one gathers."""
-        context, due = self._context, notes.reports.due_at
+        """Propose reports that cannot wait for the seal. Only one batch is in flight at a time."""
+        context = self._context
+        due = notes.reports.due_at
         if due is None or context.proposals.busy("reports") or context.proposals.busy("seal", str(notes.epoch)):
             return
         if now >= due:
@@ -556,7 +560,7 @@ class Epochs:
                 slot = ("reports", str(record.epoch), batch[0].participant)
                 self._context.propose(slot, ReportsCommand(reports=batch))
 
-    # --- telling ----------------------------------------------------------------------------------------------------
+    # --- notifications ------------------------------------------------------------------------------------------------
 
     def _announce_end(self, number: int) -> None:
         request = self.notes.pop(number).forsake_request
@@ -567,7 +571,7 @@ class Epochs:
             self._tell_end(member.session, number, is_report=False)
 
     def _tell_end(self, session: int, number: int, *, is_report: bool) -> None:
-        """Tell a session how an epoch ended. A report that came too late is refused as well."""
+        """Notify a session of how an epoch ended. A late report is also rejected."""
         context = self._context
         state = context.ledger.state
         record = context.ledger.epochs.get(number)
@@ -612,14 +616,14 @@ class Epochs:
             ReportRefused(term=self._context.term, session=session, epoch=number, reason=sentence(reason)),
         )
 
-    # --- small things -----------------------------------------------------------------------------------------------
+    # --- helpers ------------------------------------------------------------------------------------------------------
 
     def stuck(self) -> bool:
         """Whether the store holds up an open epoch."""
         return any(notes.trouble for notes in self.notes.values())
 
     def next_instant(self) -> Iterator[Instant]:
-        """When something here is due without any event."""
+        """Yield the instants at which this component needs a timer."""
         for notes in self.notes.values():
             yield notes.deadline
             if not notes.seal_told and (due := notes.reports.due_at) is not None:

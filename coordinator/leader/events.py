@@ -1,16 +1,16 @@
 """The events that the leader's machine takes, and the effects that it returns.
 
-The driver (asyncio in production, the simulator, a test) feeds one event at a time into `Leader.step` and carries out
-the effects from left to right. No effect waits for another.
+The driver (asyncio in production, the simulator, a test) feeds one event at a time into `Leader.step` and executes
+the effects in order. No effect waits for another.
 
-What the driver owes the machine:
+The driver must guarantee that:
 
-* every entry applied by this replica's ledger is a `CommandApplied`, own or not, before the next event;
-* `CommandRefused` only if the attempt certainly did not get into the log. If that is not known, it is `CommandAmbiguous`.
-  After both the machine proposes again with the same id, which the ledger applies once;
-* `AssembleCut`, `StoreManifest`, `ForsakeManifest`, `RaiseFence`, `ReadEpoch`, `RunJob` and `Probe` are each answered by exactly one of their events, also
-  after a failure;
-* one `TimerFired` at or after the instant of the newest `SetTimer`. An earlier one does no harm;
+* every entry that this replica applies, whoever proposed it, is reported as `CommandApplied` before the next event;
+* `CommandRefused` means that the attempt certainly did not reach the log. Otherwise it reports `CommandAmbiguous`.
+  After either, the machine proposes again with the same id, which the ledger applies once;
+* `AssembleCut`, `StoreManifest`, `ForsakeManifest`, `RaiseFence`, `ReadEpoch`, `RunJob` and `Probe` are each answered
+  by exactly one event, even after a failure;
+* a `TimerFired` arrives at or after the instant of the newest `SetTimer`. An earlier one does no harm;
 * a connection number is never used again; sending to a closed connection and closing it again do nothing.
 """
 
@@ -59,17 +59,17 @@ class AssemblyRequest:
     """Manifest of the epoch sealed before; "" for the first."""
     topology: int
     members: tuple[Member, ...]
-    """Of the topology version that the start entry fixed, by id."""
+    """The members of that topology version, sorted by id."""
     snapshots: tuple[tuple[str, str], ...]
     """(participant, digest of its local-snapshot object), by participant."""
     identity: str = ""
-    """Of the cluster."""
+    """The cluster's random identity."""
     suspended: tuple[ManifestMember, ...] = ()
     """Rows of suspended agents. Their objects are among `snapshots`."""
     unchanged: bool = False
     """The newest committed epoch has the same local snapshots."""
     sealed: str = ""
-    """Digest of the manifest, if the epoch is sealed. It tells whether that has its members in a table."""
+    """The manifest's digest if the epoch is sealed. A rebuild must match it, with or without a member table."""
 
 
 # --- events ---------------------------------------------------------------------------------------------------------
@@ -133,7 +133,7 @@ class MessageArrived(Plain, frozen=True, kw_only=True):
 
 
 class ParticipantBusy(Plain, frozen=True, kw_only=True):
-    """A watchdog says that the process of this session runs, while user code holds its event loop."""
+    """A watchdog reports that this session's process is alive, but user code is blocking its event loop."""
 
     session: int
 
@@ -151,8 +151,7 @@ class Probed(Plain, frozen=True, kw_only=True):
     session: int
     address: str
     found: Literal["listens", "refuses", ""]
-    """``listens``: a process took the connection. ``refuses``: the machine answered that no process listens. "": everything else,
-    above all no answer."""
+    """``listens``: the connection was accepted. ``refuses``: it was refused. "": anything else, such as a timeout."""
     request: bool = False
     """As in the `Probe`."""
 
@@ -168,7 +167,7 @@ class LeaderLapsed(Plain, frozen=True, kw_only=True):
     """The last leader has let its lease run out while the database answered (`coordinator.vigil`)."""
 
     silent: str
-    """The participant in its process."""
+    """The participant that ran in that leader's process."""
 
 
 class CutAssembled(Plain, frozen=True, kw_only=True):
@@ -183,13 +182,13 @@ class CutAssembled(Plain, frozen=True, kw_only=True):
     table: bytes = b""
     """See `StoreManifest`."""
     objects: Mapping[str, bytes] = {}
-    """By digest: the heads of this cut, and the member table if it is in the store. Empty unless the store is distant."""
+    """Objects to cache, by digest: the snapshot heads, and the member table if stored. Only for a remote store."""
     sessions: frozenset[int] = frozenset()
-    """Of the members. Empty likewise."""
+    """The members' sessions. Only for a remote store."""
 
 
 class CutRefused(Plain, frozen=True, kw_only=True):
-    """The cut breaks P1, or an object is wrong; answer to `AssembleCut`. Another attempt would give the same."""
+    """The cut is inconsistent or an object is invalid; answer to `AssembleCut`. A retry would not help."""
 
     epoch: int
     participant: str
@@ -210,7 +209,7 @@ class SnapshotsUnreadable(Plain, frozen=True, kw_only=True):
 
 
 class ManifestStored(Plain, frozen=True, kw_only=True):
-    """These bytes are durable under the epoch's key; answer to `StoreManifest`, and to a `ForsakeManifest` that found them."""
+    """The manifest is durable; answer to `StoreManifest`, and to a `ForsakeManifest` that found it."""
 
     epoch: int
     digest: str
@@ -218,25 +217,25 @@ class ManifestStored(Plain, frozen=True, kw_only=True):
 
 
 class ManifestFailed(Plain, frozen=True, kw_only=True):
-    """The manifest could not be stored, or its key could not be taken; answer to `StoreManifest` and `ForsakeManifest`."""
+    """Writing the manifest or its tombstone failed; answer to `StoreManifest` and `ForsakeManifest`."""
 
     epoch: int
     cause: str
 
 
 class ManifestRefused(Plain, frozen=True, kw_only=True):
-    """Another, undamaged object lies under the epoch's key; answer to `StoreManifest`. Another attempt cannot succeed."""
+    """A different, intact object occupies the manifest's key; answer to `StoreManifest`. A retry cannot succeed."""
 
     epoch: int
     cause: str
 
 
 class ManifestForsaken(Plain, frozen=True, kw_only=True):
-    """The epoch's key is taken for good: no manifest of it will ever be there; answer to `ForsakeManifest`."""
+    """The manifest's key is permanently taken, so the epoch is abandoned; answer to `ForsakeManifest`."""
 
     epoch: int
     digest: str
-    """Of the manifest that was sealed."""
+    """The digest of the sealed manifest."""
 
 
 class TimerFired(Plain, frozen=True, kw_only=True):
@@ -249,7 +248,7 @@ class EpochTriggered(Plain, frozen=True, kw_only=True):
     request: str
     reason: str = ""
     patience_ns: int = 0
-    """So long it waits for an open epoch, for the pause, and for participants that join or leave, before it is refused."""
+    """How long to wait for an open epoch, the minimum pause or a membership change before refusing."""
 
 
 class AbortRequested(Plain, frozen=True, kw_only=True):
@@ -283,7 +282,7 @@ class FenceFailed(Plain, frozen=True, kw_only=True):
 
 
 class EpochRead(Plain, frozen=True, kw_only=True):
-    """The manifest of a committed epoch was read, and has the digest that the ledger names; answer to `ReadEpoch`."""
+    """A committed epoch's manifest was read and matches the ledger's digest; answer to `ReadEpoch`."""
 
     epoch: int
     agents: Mapping[str, str]
@@ -315,9 +314,9 @@ class RestoreRequested(Plain, frozen=True, kw_only=True):
     allow_unclaimed: bool = False
     """Give up agents that nobody takes, instead of refusing the request."""
     leave_out: tuple[str, ...] | None = None
-    """See `protocol.restore.ancestry.LeftOut.named`; None: no input is left out."""
+    """Inputs to skip after the restore (`protocol.restore.ancestry.LeftOut.named`). None skips nothing."""
     deferred: bool = False
-    """See `RollbackCommand.deferred`."""
+    """Record the rollback now, without waiting for hosts (`RollbackCommand.deferred`)."""
 
 
 class PinRequested(Plain, frozen=True, kw_only=True):
@@ -343,14 +342,14 @@ class CommandRequested(Plain, frozen=True, kw_only=True):
 
 
 class ForgetRequested(Plain, frozen=True, kw_only=True):
-    """An operator takes a participant off the lists; answered by `Answer`."""
+    """An operator removes a participant's record; answered by `Answer`."""
 
     request: str
     participant: str
 
 
 class ReadmitRequested(Plain, frozen=True, kw_only=True):
-    """An operator restores an epoch of a store that was put back from a backup; answered by `Answer`."""
+    """An operator readmits an epoch of a store that was restored from a backup; answered by `Answer`."""
 
     request: str
     command: ReadmitCommand
@@ -369,11 +368,11 @@ class CollectRequested(Plain, frozen=True, kw_only=True):
     request: str
     dry_run: bool = False
     rules: Retention | None = None
-    """Only for a dry run: in place of the cluster's."""
+    """Overrides the cluster's retention rules. Only for a dry run."""
     thorough: bool = False
     """Repack each pack that has any dead chunk."""
     give_up: frozenset[int] = frozenset()
-    """Epochs that go whatever the rules say."""
+    """Epochs to delete regardless of the rules."""
 
 
 class JobEnded(Plain, frozen=True, kw_only=True):
@@ -438,7 +437,7 @@ class Propose(Plain, frozen=True, kw_only=True):
 
 
 class KeepAges(Plain, frozen=True, kw_only=True):
-    """Keep these notes (`coordinator.leader.ages`) for the next process, for as long as the machine is up."""
+    """Persist these timestamps (`coordinator.leader.ages`) across process restarts, until the host reboots."""
 
     since: Mapping[str, int]
 
@@ -458,17 +457,16 @@ class CloseConnection(Plain, frozen=True, kw_only=True):
 
 
 class Probe(Plain, frozen=True, kw_only=True):
-    """Connect to the address under which a participant takes its peers' connections, say nothing, and hang up."""
+    """Check whether a participant's peer address accepts connections, without sending anything."""
 
     session: int
-    """Of the participant."""
     address: str
     request: bool = False
-    """Send a request instead of saying nothing. Then only an answer to it counts as ``listens``."""
+    """Also send a request. Then only a response counts as ``listens``."""
 
 
 class AssembleCut(Plain, frozen=True, kw_only=True):
-    """Read the objects that the request names and give them to `assemble`, away from the loop."""
+    """Read the request's objects and pass them to `assemble`, off the event loop."""
 
     epoch: int
     request: AssemblyRequest
@@ -483,15 +481,15 @@ class StoreManifest(Plain, frozen=True, kw_only=True):
     manifest: bytes
     digest: str
     table: bytes = b""
-    """The member table, to be made durable first. Empty: there is none, or it is."""
+    """The member table, which must be stored first. Empty if there is none or it is already stored."""
 
 
 class ForsakeManifest(Plain, frozen=True, kw_only=True):
-    """Take the key of a sealed epoch's manifest for good, unless the manifest is there already."""
+    """Abandon a sealed epoch by writing a tombstone under its manifest's key, unless the manifest is there."""
 
     epoch: int
     digest: str
-    """Of the manifest that was sealed."""
+    """The digest of the sealed manifest."""
     request: AssemblyRequest
     """What the manifest was made from."""
 
@@ -511,7 +509,7 @@ class ReadEpoch(Plain, frozen=True, kw_only=True):
     epoch: int
     manifest: str
     members: tuple[Member, ...] = ()
-    """Of now. Where one had the same agents then, less is read."""
+    """The current members. Less is read for a member that had the same agents in that epoch."""
 
 
 class SetTimer(Plain, frozen=True, kw_only=True):
@@ -521,10 +519,11 @@ class SetTimer(Plain, frozen=True, kw_only=True):
 
 
 class Answer(Plain, frozen=True, kw_only=True):
-    """Answer to a request: a result as the ledger gives them.
+    """The response to a request, in the format of a ledger result.
 
-    Codes beside the ledger's: ``not-placed`` (agents without a host), ``not-leader``, ``not-ready`` (sentence says who is waited for), ``too-soon`` (minimum
-    pause), ``busy``, ``unknown-outcome`` (leadership was lost on the way: look before asking again).
+    Error codes besides the ledger's: ``not-placed`` (agents without a host), ``not-leader``, ``not-ready`` (waiting
+    for participants), ``too-soon`` (minimum pause), ``busy``, and ``unknown-outcome`` (leadership was lost, so check
+    the state before retrying).
     """
 
     request: str
@@ -532,18 +531,18 @@ class Answer(Plain, frozen=True, kw_only=True):
 
 
 class RunJob(Plain, frozen=True, kw_only=True):
-    """Do a job of the collector in the store, where no epoch waits for it."""
+    """Run a garbage collection job in the background, without delaying epochs."""
 
     number: int
     job: Job
 
 
 class RoundEnded(Plain, frozen=True, kw_only=True):
-    """Tell people what a round of the collector did."""
+    """Report the result of a garbage collection round to operators."""
 
     result: Result
     again: bool
-    """It has failed, and so had the round before."""
+    """Both this round and the previous one failed."""
 
 
 Effect: TypeAlias = (

@@ -1,10 +1,10 @@
-"""What a driver does in a thread for a rollback: raise fences, and read the manifest of the epoch.
+"""The blocking I/O of a rollback: raising fences, and reading the target epoch's manifest.
 
-A store or sink outlives incarnations. Once it has acknowledged incarnation k, durably, it refuses whatever an older one
-sends. Only then may the first restore order of k leave (R2, I23).
+Each rollback starts a new incarnation (generation) of the cluster. Once a store or sink has durably acknowledged it,
+it rejects writes from older ones. Only then may the first restore command be sent (invariant I23).
 
-The object store's own fence is one object per incarnation. It is create-only, so a fence can be raised and never lowered.
-Objects in the store are never replaced, so a zombie that still writes there changes nothing.
+The object store's fence is one create-only object per incarnation, so it can be raised but never lowered. Stored
+objects are never replaced, so a zombie process that still writes there changes nothing.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ def read_epoch_from_store(
     """Read a committed epoch's manifest: who had which agent. Blocks; the answer to `ReadEpoch`."""
     try:
         stored = StoredEpoch(store, read_outline(store, epoch, expected=manifest))
-        rows = stored.placements(stored.rows, {each.id: each.agents for each in members})
+        rows = stored.placements(stored.rows, {member.id: member.agents for member in members})
     except (ObjectMissing, ObjectCorrupt, UnsupportedVersion) as error:
         return EpochUnreadable(epoch=epoch, final=True, cause=str(error))
     except StoreError as error:

@@ -1,4 +1,4 @@
-"""A worker of a database owns shards only while it can commit and others can reach it. Heartbeats prove neither.
+"""Evicts database-mode workers that cannot commit or cannot be reached. Heartbeats prove neither ability.
 
 Rules:
     * A worker gets a session only after its address has answered a request of the leader. The request is repeated
@@ -60,7 +60,7 @@ class Fitness:
     """Part of `Leader`.
 
     Args:
-        context: Shared with the other parts.
+        context: State shared by the leader's components.
         can_commit: Whether this leader has committed just before an instant. None: it is no worker, so no rule applies.
     """
 
@@ -83,7 +83,7 @@ class Fitness:
     # --- joining ------------------------------------------------------------------------------------------------------
 
     def objection(self, message: Register, now: Instant) -> str | None:
-        """Why this worker may not join now. "": it may. None: its probe has not ended yet."""
+        """Return why this worker may not join, "" if it may, or None while its probe is pending."""
         if self._can_commit is None or message.stands_in or self._is_own(message.participant):
             return ""
         self._contacted_until = now + 3 * SEAT_NS
@@ -139,7 +139,7 @@ class Fitness:
             worker.cannot_commit_since = now
 
     def busy(self, session: int, now: Instant) -> None:
-        """A worker's event loop is held, so it can neither answer nor report that it commits again."""
+        """Discard the evidence against a worker whose event loop is blocked, since it cannot respond."""
         worker = self._workers.get(session)
         if worker is not None:
             worker.unreachable_since = None

@@ -1,19 +1,21 @@
-"""The leader's work on handovers (`coordinator.ledger.handovers`): it lets members leave, and finds hosts for their agents.
+"""Lets members shut down gracefully, and finds new hosts for their agents (see `coordinator.ledger.handovers`).
 
-Suspended agents go at once to a member that declares them, or to the participant that had adopted them. After
-`takeover_after` they go to the member with the fewest agents that takes their kind. Those of a stand-in have had that wait.
-Shards go at once to the members that host their kind and lack their fair share, unless they are `SuspendedPart.bound`.
+A departing member leaves a *part* (`SuspendedPart`): its suspended agents, shards and messages, as saved in an epoch.
 
-The member loads them first, and the ledger places them afterwards. So code that does not fit their state costs nothing:
-they stay suspended, and the status says why.
+Named agents go immediately to a member that declares them, or back to the participant that had adopted them. After
+`takeover_after` they go to the least loaded member that takes their kind. Agents from a recovery worker (`stands_in`)
+have already waited. Shards (groups of on-demand agents) go immediately to members that host their kind and have less
+than their fair share. Shards tied to their former host (`SuspendedPart.bound`) wait like named agents.
 
-A member *declines* shards with an agent that it could only carry as bytes. They are then offered to the other hosts. When
-none is left to try, they are offered again as a last resort, so that only this agent waits.
+The member loads the agents first, and only then does the ledger place them. Incompatible code therefore loses
+nothing: the agents stay suspended, and the status shows why.
 
-`Undeclared` finds agents that messages wait for, of a kind that participants take and none declares. A taker begins them.
+A member *declines* shards that contain an agent it cannot decode. They are then offered to the other hosts. When all
+have been tried, the shards are offered again as a last resort, so that only that agent waits.
 
-They are then placed by name, as if they had been taken over from a participant that never came. If it comes after all, it
-runs without them. Shards would not allow that, which is why ``takes=`` does not mean ``hosts=``.
+`Undeclared` finds agents that have messages waiting, of a kind that participants take but none declares. A taker
+creates them, and they are placed by name, as if taken over from a participant that never started. If it does start,
+it runs without them. Shards would not allow that, which is why ``takes=`` does not imply ``hosts=``.
 """
 
 from __future__ import annotations
@@ -53,7 +55,7 @@ if TYPE_CHECKING:
 
 
 class _Attempt(msgspec.Struct):
-    """An order to one member."""
+    """A pending `Resume` command to one member."""
 
     order: Resume
     adopt: bool
@@ -61,7 +63,7 @@ class _Attempt(msgspec.Struct):
 
 
 class Handovers:
-    """Handovers of one leader. Part of `Leader`; acts only while it leads."""
+    """Handovers of one leader. Part of `Leader`; active only while it leads."""
 
     def __init__(self, context: LeaderContext) -> None:
         self._context = context
@@ -69,26 +71,26 @@ class Handovers:
         self.begin()
 
     def begin(self) -> None:
-        """This leader's own entry is applied."""
+        """Reset for a new term, once this leader's `LeadCommand` is applied."""
         self._asked: dict[int, Suspend] = {}
         """By session: requests to leave that are not proposed yet."""
         self._released: dict[int, Release] = {}
-        """The same for shards."""
+        """By session: requests to release shards that are not proposed yet."""
         self._undeclared = Undeclared(self._context)
         self._attempts: dict[int, _Attempt] = {}
         """By the member's session. A member has one at a time, and so has a part, unless it `_is_divisible`."""
         self._first: dict[int, SuspendedPart] = {}
         """Each part as this leader has first seen it."""
         self._failures: dict[tuple[int, int], tuple[Instant, str]] = {}
-        """Sessions of part and member -> when it is tried again, and why it failed."""
+        """(part key, member session) -> when to retry, and why loading failed."""
         self._declined: set[tuple[int, int]] = set()
-        """Sessions of part and member."""
+        """(part key, member session) of declined offers."""
         self._since: dict[tuple[int, int], Instant] = {}
-        """Sessions of part and member -> since when both are there."""
+        """(part key, member session) -> when both were first present."""
         self._awaited: set[int] = set()
-        """Sessions that get an order when they have accepted the topology."""
+        """Sessions that will get a `Resume` once they have accepted the topology."""
         self._planned = -1
-        """The ledger's `membership` for which hosts were looked for."""
+        """The ledger's `membership` version at the last planning pass."""
         self._plan_at: Instant | None = None
 
     # --- reading ------------------------------------------------------------------------------------------------------
@@ -100,10 +102,10 @@ class Handovers:
 
     def trouble(self, part: SuspendedPart) -> str:
         """Why a member could not load agents of this part; "" if none has failed."""
-        return next((cause for (each, _), (_, cause) in self._failures.items() if each == part.key), "")
+        return next((cause for (key, _), (_, cause) in self._failures.items() if key == part.key), "")
 
     def next_instant(self) -> Iterator[Instant]:
-        """When something here is due without any event."""
+        """Yield the instants at which this component needs a timer."""
         if self._plan_at is not None:
             yield self._plan_at
 
@@ -120,8 +122,9 @@ class Handovers:
             self._released[lease.session] = message
 
     def missing(self, alerts: Alerts, now: Instant) -> None:
-        """A member holds messages for agents without a host. Undeclared ones come as if from a part without a snapshot."""
-        context, state = self._context, self._context.ledger.state
+        """Create undeclared agents that a member holds messages for, by resuming a part without a snapshot."""
+        context = self._context
+        state = self._context.ledger.state
         if self._attempts or not state.incarnation_begun or not context.leases.all_ready:
             return
         agents = tuple(self._undeclared.due(alerts, now))
@@ -129,10 +132,10 @@ class Handovers:
             return
         agents = agents[: agents_that_fit(agents, COMMAND_BYTES_MAX // 2)]
         part = SuspendedPart(participant="", session=0, epoch=0, started_at=0, snapshot="", agents=agents)
-        members = [record for each in state.topology.members if (record := self._able(each.session)) is not None]
-        takers = [each for each in self._not_failed(part, members, now) if share_of(part, each, adopt=True)]
+        members = [record for member in state.topology.members if (record := self._able(member.session)) is not None]
+        takers = [member for member in self._not_failed(part, members, now) if share_of(part, member, adopt=True)]
         if takers:
-            self._order(part, min(takers, key=lambda each: len(each.agents)), NO_SHARDS, now, adopt=True)
+            self._order(part, min(takers, key=lambda taker: len(taker.agents)), NO_SHARDS, now, adopt=True)
 
     def ready(self, lease: Lease, message: ResumeReady, now: Instant) -> None:
         """A member has loaded agents, or says why it cannot."""
@@ -166,39 +169,39 @@ class Handovers:
             self.look_again()
 
     def brief(self, session: int) -> None:
-        """Repeat the order of a session that has just registered."""
+        """Resend the pending `Resume` of a session that has just registered."""
         if session in self._attempts:
             self._context.send(session, self._attempts[session].order)
 
-    # --- the level ----------------------------------------------------------------------------------------------------
+    # --- reconciliation -----------------------------------------------------------------------------------------------
 
     def keep(self, now: Instant) -> None:
-        """Do what is missing. The members must have been sent the current topology."""
+        """Advance all handovers. The members must have been sent the current topology."""
         context = self._context
         state = context.ledger.state
         if self._asked:
             self._propose_suspensions()
         if self._released:
             self._propose_releases()
-        if not (state.suspended or self._attempts) or any(self._proposed(each) for each in self._attempts):
+        if not (state.suspended or self._attempts) or any(self._proposed(session) for session in self._attempts):
             return
         for session, attempt in list(self._attempts.items()):
-            order = attempt.order
-            if order.incarnation != state.incarnation or self._able(session) is None:
+            resume = attempt.order
+            if resume.incarnation != state.incarnation or self._able(session) is None:
                 self.ended(session)
             elif attempt.loaded and not context.ledger.epochs.open() and not context.proposals.busy("start"):
                 command: BeginCommand | ResumeCommand = ResumeCommand(
                     session=session,
-                    incarnation=order.incarnation,
-                    ticket=order.ticket,
-                    part=order.part.key,
-                    shards=order.shards.naming(()),
-                    suspended=len(order.part.agents),
+                    incarnation=resume.incarnation,
+                    ticket=resume.ticket,
+                    part=resume.part.key,
+                    shards=resume.shards.naming(()),
+                    suspended=len(resume.part.agents),
                     adopt=attempt.adopt,
                 )
-                if not order.part.snapshot:
+                if not resume.part.snapshot:
                     command = BeginCommand(
-                        session=session, incarnation=order.incarnation, ticket=order.ticket, agents=order.agents
+                        session=session, incarnation=resume.incarnation, ticket=resume.ticket, agents=resume.agents
                     )
                 context.propose(("resume", str(session)), command)
         due = self._plan_at is not None and now >= self._plan_at
@@ -210,44 +213,44 @@ class Handovers:
 
     def _propose_suspensions(self) -> None:
         context = self._context
-        for session, asked in list(self._asked.items()):
+        for session, request in list(self._asked.items()):
             if context.proposals.busy("suspend", str(session)) or context.proposals.full:
                 continue
             del self._asked[session]
             command = SuspendCommand(
                 session=session,
-                incarnation=asked.incarnation,
-                holds_messages=asked.holds_messages,
-                need_ledger=_fitting(asked.need_ledger),
-                bound=self._own(session, asked.bound),
+                incarnation=request.incarnation,
+                holds_messages=request.holds_messages,
+                need_ledger=_fitting(request.need_ledger),
+                bound=self._own(session, request.bound),
             )
             context.propose(("suspend", str(session)), command)
 
     def _propose_releases(self) -> None:
         context = self._context
-        for session, asked in list(self._released.items()):
+        for session, request in list(self._released.items()):
             if not context.proposals.busy("release", str(session)) and not context.proposals.full:
                 del self._released[session]
-                shards = self._own(session, asked.shards)
+                shards = self._own(session, request.shards)
                 command = ReleaseCommand(
-                    session=session, topology=asked.topology, shards=shards, shared_ledger=asked.shared_ledger
+                    session=session, topology=request.topology, shards=shards, shared_ledger=request.shared_ledger
                 )
                 context.propose(("release", str(session)), command)
 
     def _own(self, session: int, shards: Shards) -> Shards:
-        """Those of these shards whose kinds a session hosts. They fit an entry."""
+        """Restrict shards to the kinds that a session hosts, which also bounds the ledger entry's size."""
         record = self._context.ledger.participants.by_session(session)
         return Shards.all_of(() if record is None else record.hosts) & shards
 
     def _able(self, session: int) -> ParticipantRecord | None:
-        """The record of a member that stays; None: it does not."""
+        """Return a session's record if it can receive agents: it is a member and is not leaving."""
         record = self._context.ledger.participants.by_session(session)
         stays = record is not None and record.state == MEMBER and not record.hands_over and not record.stands_in
         return record if stays else None
 
     def _plan(self, now: Instant) -> None:
         state = self._context.ledger.state
-        members = [record for each in state.topology.members if (record := self._able(each.session)) is not None]
+        members = [record for member in state.topology.members if (record := self._able(member.session)) is not None]
         members.sort(key=lambda record: (len(record.agents), record.id))
         pairs = [(part.key, record.session) for part in state.suspended for record in members]
         self._since = {pair: self._since.get(pair, now) for pair in pairs}
@@ -271,12 +274,13 @@ class Handovers:
         takeover_ns = state.policy_in_force.takeover_after_ns
         instants = [Instant(since + takeover_ns) for since in self._since.values()]
         instants += [at for at, _ in self._failures.values()]
-        self._planned, self._plan_at = state.membership, min((at for at in instants if at > now), default=None)
+        self._planned = state.membership
+        self._plan_at = min((at for at in instants if at > now), default=None)
 
     def _is_divisible(self, part: SuspendedPart) -> bool:
-        """Whether members may load shards of a part side by side, so that a takeover does not grow with the fleet.
+        """Whether members may load a part's shards in parallel, so that takeover time does not grow with the fleet.
 
-        The first ones that are resumed take all messages along whose senders are not in the part (`kept_with`).
+        The first shards must be resumed alone: they take all messages whose senders are not in the part (`kept_with`).
         """
         opened = bool(part.release) or part != self._first[part.key]
         return self._context.in_database and opened and not part.agents and not part.bound
@@ -284,10 +288,10 @@ class Handovers:
     def _divide(
         self, part: SuspendedPart, members: list[ParticipantRecord], not_ready: frozenset[int], now: Instant
     ) -> None:
-        able = self._not_failed(part, members, now)
+        candidates = self._not_failed(part, members, now)
         free = part.shards - Shards.union(attempt.order.shards for attempt in self._attempts.values())
-        for record in able:
-            if record.session not in self._attempts and (share := share_of_shards(free, record, able)):
+        for record in candidates:
+            if record.session not in self._attempts and (share := share_of_shards(free, record, candidates)):
                 free -= share
                 if record.session in not_ready:
                     self._awaited.add(record.session)
@@ -298,9 +302,9 @@ class Handovers:
         self, part: SuspendedPart, members: list[ParticipantRecord], now: Instant
     ) -> Iterator[tuple[ParticipantRecord, bool]]:
         """Members that can have agents of a part now, best first, and whether they adopt them."""
-        able = self._not_failed(part, members, now)
-        yield from ((record, False) for record in able if share_of(part, record, adopt=False))
-        for record in sorted(able, key=lambda record: record.id != part.participant):
+        candidates = self._not_failed(part, members, now)
+        yield from ((record, False) for record in candidates if share_of(part, record, adopt=False))
+        for record in sorted(candidates, key=lambda record: record.id != part.participant):
             own = record.id == part.participant
             if not part.agents and not part.shards:
                 # The part has only messages. Any member that reaches all others can send them on.
@@ -317,7 +321,7 @@ class Handovers:
     ) -> list[ParticipantRecord]:
         if self._declined and not self._all_hosts_tried(part):
             members = [record for record in members if (part.key, record.session) not in self._declined]
-        return [each for each in members if self._failures.get((part.key, each.session), (now, ""))[0] <= now]
+        return [member for member in members if self._failures.get((part.key, member.session), (now, ""))[0] <= now]
 
     def _all_hosts_tried(self, part: SuspendedPart) -> bool:
         """Whether each member that could take shards of a part has declined them, or has failed to load them."""
@@ -333,7 +337,7 @@ class Handovers:
         former = self._context.ledger.participants.by_session(part.session)
         if former is not None and former.stands_in:
             return True
-        # The wait begins when the member is there, too. Otherwise the first one of a cluster that starts would take all.
+        # The wait starts when the member joins. Otherwise the first member of a starting cluster would take everything.
         takeover_ns = self._context.ledger.policy.takeover_after_ns
         return bool(takeover_ns) and now >= self._since[part.key, record.session] + takeover_ns
 
@@ -352,7 +356,7 @@ class Handovers:
     ) -> None:
         context = self._context
         self._tickets += 1
-        order = Resume(
+        resume = Resume(
             term=context.term,
             session=record.session,
             incarnation=context.ledger.state.incarnation,
@@ -364,8 +368,8 @@ class Handovers:
             ancestry=context.ledger.lineage.ancestry,
             last_resort=(part.key, record.session) in self._declined,
         )
-        self._attempts[record.session] = _Attempt(order, adopt)
-        context.send(record.session, order)
+        self._attempts[record.session] = _Attempt(resume, adopt)
+        context.send(record.session, resume)
 
 
 def _fitting(agents: tuple[str, ...] | None) -> tuple[str, ...] | None:
@@ -374,21 +378,22 @@ def _fitting(agents: tuple[str, ...] | None) -> tuple[str, ...] | None:
 
 
 class Undeclared:
-    """What one leader has heard of such agents."""
+    """Detects agents that have messages waiting but that no participant declares."""
 
     def __init__(self, context: LeaderContext) -> None:
         self._context = context
         self._since: dict[str, Instant] = {}
-        """Kind -> when it was first reported. A participant that only starts late gets time from then."""
+        """Kind -> when it was first reported missing, which starts the grace period for a late participant."""
 
     def due(self, alerts: Alerts, now: Instant) -> list[str]:
-        """The agents in a member's alerts that are to begin now."""
-        context, state = self._context, self._context.ledger.state
-        names = [each.agent for each in alerts.listed if each.kind == MISSING_AGENT][:ALERTS_LISTED_MAX]
+        """Return the agents in a member's alerts that should be created now."""
+        context = self._context
+        state = self._context.ledger.state
+        names = [alert.agent for alert in alerts.listed if alert.kind == MISSING_AGENT][:ALERTS_LISTED_MAX]
         live = [record for record in state.participants.values() if record.live]
         taken = {kind for record in live for kind in record.kinds}.difference(state.sharded)
         names = [name for name in names if name.partition("/")[0] in taken and AGENT_PATTERN.fullmatch(name)]
         if not names or not context.ledger.policy.takeover_after_ns:
             return []
-        found = undeclared(state, context.ledger.lineage, names)
-        return [name for name in found if now >= self._since.setdefault(name.partition("/")[0], now) + UNDECLARED_NS]
+        agents = undeclared(state, context.ledger.lineage, names)
+        return [name for name in agents if now >= self._since.setdefault(name.partition("/")[0], now) + UNDECLARED_NS]

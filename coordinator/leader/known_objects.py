@@ -1,11 +1,12 @@
-"""What a leader knows of the objects in a distant store, so that it need not read them to check a cut.
+"""Caches objects of a remote store, so that the leader can validate a cut without reading them.
 
-A report brings the object with the head of its local snapshot, and the leader keeps those of the last cut for the idle members. It
-checks these bytes as if it had read them. The store is still read
+Each report includes the head (metadata object) of its local snapshot, and the previous cut's heads are kept for idle
+members. Cached bytes are validated as if they had been read. The store is still read
 
-* for the first snapshot of each session, which shows that the participant writes to the leader's store;
+* for the first snapshot of each session, which proves that the participant writes to the leader's store;
 * for a member that leaves, whose snapshot becomes the only copy of its agents;
-* once in `SCRUB_NS` for the member table and the snapshots of suspended agents, which no participant scrubs.
+* once per `SCRUB_NS` for the member table and the snapshots of suspended agents, which no participant checks for
+  corruption.
 """
 
 from __future__ import annotations
@@ -24,12 +25,12 @@ if TYPE_CHECKING:
 
 
 class KnownObjects:
-    """Those of one leadership. It knows none where the store is a folder, since reading that costs next to nothing."""
+    """The cache for one term. It stays empty if the store is a folder, where reads are cheap."""
 
     def __init__(self) -> None:
         self._objects: dict[str, bytes] = {}
         self._sessions: frozenset[int] = frozenset()
-        """Those of the last cut that passed the check."""
+        """The sessions of the last valid cut."""
         self._scrub_at = 0
 
     def at_hand(self, request: AssemblyRequest, reported: Mapping[str, bytes], now: Instant) -> dict[str, bytes]:
@@ -39,17 +40,18 @@ class KnownObjects:
             self._scrub_at = now + SCRUB_NS
             scrubbed = {names[member.id] for member in request.members}
             self._objects = {name: data for name, data in self._objects.items() if name in scrubbed}
-        found = dict(self._objects)
+        cached = dict(self._objects)
         for member in request.members:
             if not self._is_believed(member):
-                found.pop(names[member.id], None)
+                cached.pop(names[member.id], None)
             elif member.id in reported:
-                found[names[member.id]] = reported[member.id]
-        return found
+                cached[names[member.id]] = reported[member.id]
+        return cached
 
     def assembled(self, event: CutAssembled) -> None:
-        """A cut has passed the check. Objects that it does not name are forgotten."""
-        self._objects, self._sessions = dict(event.objects), event.sessions
+        """Replace the cache with the objects of a cut that has been validated."""
+        self._objects = dict(event.objects)
+        self._sessions = event.sessions
 
     def stored(self, table: bytes) -> None:
         """This member table is durable."""

@@ -1,19 +1,17 @@
-"""The machine of a coordinator, whether it leads or not.
+"""A coordinator's top-level state machine, which runs whether or not it is the leader.
 
-`step` takes one event and returns the effects (`coordinator.leader.events`). The machine reads the ledger of its own process,
-which its driver keeps up to date, and never writes it. To change it, the machine proposes a command to the group.
+`step` takes one event and returns effects (`coordinator.leader.events`). The machine only reads the local replica of
+the ledger, which the driver keeps up to date. To change the ledger, it proposes a command to the consensus group.
 
-A coordinator that has just become the leader first proposes a `LeadCommand`, and does nothing else before that is
-applied. From then on the ledger refuses every command of an earlier term. So what this machine reads there cannot be changed
-by another leader, and a deposed leader that wakes up can do nothing (I20, D6). The new leader then takes over whatever is open,
-with the same code as for epochs that it started itself (`coordinator.leader.epochs`).
+A newly elected leader proposes a `LeadCommand`, and does nothing else until that is applied. From then on the ledger
+rejects commands of earlier terms, so a deposed leader can change nothing (invariant I20). The new leader then
+continues any open work with the same code as for work that it started itself.
 
-A command that this machine proposed was applied, refused, or its outcome is unknown. In the last two cases it is proposed
-again with the same id; see `coordinator.leader.proposals`. The machine needs no wall clock: `now` is the driver's monotonic
-instant, and deadlines, leases and the policy are measured on it alone (D15).
+A proposal that was refused, or whose outcome is unknown, is retried with the same id (`coordinator.leader.proposals`).
+No wall clock is needed: deadlines, leases and the policy are measured by `now`, the driver's monotonic time.
 
-Parts: `coordinator.leader.members` (who is there), `coordinator.leader.epochs` (epochs), `coordinator.leader.rollbacks` (rollbacks),
-`coordinator.leader.schedule` (when), `coordinator.leader.context` (what they share).
+The main components are `coordinator.leader.members`, `coordinator.leader.epochs`, `coordinator.leader.rollbacks` and
+`coordinator.leader.schedule`. They share a `LeaderContext`, and reconcile their work with the ledger after each event.
 """
 
 from __future__ import annotations
@@ -140,7 +138,7 @@ OVERTAKEN: Final = frozenset(
         "topology-stale",
     }
 )
-"""The ledger's refusals of a start or a rollback that only say that another entry came first. No operator gets them from it."""
+"""Ledger refusals that only mean that another entry came first. An operator's request is then evaluated again."""
 
 
 class Leader:
@@ -149,21 +147,20 @@ class Leader:
     Args:
         ledger: This process's replica; read only.
         coordinator: This coordinator's id.
-        client: Name for its commands, such as ``c1.5f2a91c0``. The driver makes a new one at each start of the process, because
-            the numbers of commands then begin at 1 again.
-        policy: The first policy, for a ledger that has none yet.
-        retention: The rules that come with the first policy; None: the default.
+        client: The client id of its commands, such as ``c1.5f2a91c0``. It must be new for each process, because
+            sequence numbers restart at 1.
+        policy: The initial policy, for a ledger that has none yet.
+        retention: The initial retention rules. None means the default.
         lease_ns: A participant that is silent this long is lost. 0: the policy's silence timeout applies.
         fences: Names of the stores and sinks that must acknowledge each incarnation before it is restored.
-        fork: What the store says that this cluster is a fork of.
-        identity: Identity with which the store was made. The cluster takes it if nothing has happened in it yet. "": a build
-            without identities made the store.
-        ages: Notes of this coordinator's earlier processes.
-        settle_ns: A join or leave waits this long for others, so that one topology is enough for all.
-        collects: How often the store is cleaned. None: never.
-        effect_leases: Participants need effect leases, because they may be cut off from this coordinator.
-        in_database: The ledger and all logs are in one database, so no log can be older than the ledger. The participants
-            are equal workers, which may declare the same agents, and have brief effect leases.
+        fork: This cluster's origin, if the store marks it as a fork.
+        identity: The store's identity, which an unused ledger adopts. Empty for a store that predates identities.
+        ages: Event timestamps saved by this coordinator's earlier processes.
+        settle_ns: A join or leave waits this long for others, so that one topology change covers them all.
+        collects: The garbage collection schedule. None disables it.
+        effect_leases: Whether participants need effect leases, because they can be partitioned from this coordinator.
+        in_database: The ledger and all logs share one database, so no log can be older than the ledger. Participants
+            are interchangeable workers, which may declare the same agents and have short effect leases.
         is_unrivalled: For a leader elected in a database: whether no other worker can be leading at an instant.
     """
 
@@ -214,20 +211,20 @@ class Leader:
         self._requested: str | None = None
         """Reason of an epoch that was asked for and could not start yet."""
         self._caller_waits = False
-        """A reply cannot leave before that epoch."""
+        """Whether a caller's reply is held until that epoch commits."""
         self._triggers: list[tuple[EpochTriggered, Instant]] = []
-        """Operators' epochs that wait for their turn, and until when. They start before any other."""
+        """Queued epoch requests from operators, with their deadlines. They take priority."""
         self._trigger_refused = False
         """An operator's epoch could not start because a member was not ready. The operator will ask again."""
         self._timer: Instant | None = None
         self._looked_at = ledger.state.topology, ledger.state.topology.leaving
-        """Saves a look at all members after each event."""
+        """Caches `leaving` per topology, to avoid scanning all members after each event."""
 
     # --- reading ----------------------------------------------------------------------------------------------------
 
     @property
     def ages(self) -> Ages:
-        """How long ago things happened in the ledger, by this coordinator's notes."""
+        """How long ago ledger events happened."""
         return self._context.ages
 
     @property
@@ -236,18 +233,18 @@ class Leader:
         return self._active
 
     def waits_for(self, now: Instant) -> str:
-        """Why the next epoch does not start, in words; "" if nothing holds it back but the policy."""
+        """Explain what is blocking the next epoch, or return "" if only the policy is."""
         return self._obstacle(now)[1]
 
     def why(self, epoch: int, now: Instant) -> dict[str, Any] | None:
         """What an epoch waits, or waited, for (`coordinator.leader.blame.why`); None for an unknown one."""
         record = self._ledger.epochs.get(epoch)
-        return (
-            None if record is None else blame.why(self._epochs.with_reports(record), self._epochs.notes.get(epoch), now)
-        )
+        if record is None:
+            return None
+        return blame.why(self._epochs.with_reports(record), self._epochs.notes.get(epoch), now)
 
     def live(self, now: Instant) -> LiveNotes:
-        """What only this leader knows, for the API."""
+        """Return a view of this leader's unreplicated state, for the API."""
         return LiveNotes(self._context, self._epochs, self._rollbacks, self._handovers, self.schedule, now)
 
     def statistics(self) -> dict[str, int]:
@@ -272,7 +269,7 @@ class Leader:
             now: Monotonic instant of the driver, nanoseconds; never less than in the step before.
 
         Returns:
-            Effects, to be carried out from left to right.
+            The effects, to be executed in order.
         """
         if isinstance(event, MessageArrived) and self._is_small_talk(event, now):
             return self._context.take_effects()
@@ -288,7 +285,7 @@ class Leader:
         return context.take_effects()
 
     def _is_small_talk(self, event: MessageArrived, now: Instant) -> bool:
-        """Handle heartbeats and progress. Most messages are of these kinds, and no further work follows from them."""
+        """Handle a heartbeat or progress message on the fast path, without reconciling. Return whether it was one."""
         message = event.message
         if not self._active or not isinstance(message, Heartbeat | EpochProgress):
             return False
@@ -310,7 +307,7 @@ class Leader:
     def _take(self, event: Event, now: Instant) -> None:
         match event:
             case BecameLeader():
-                self._stop("leadership begins anew")
+                self._stop("a new term has started")
                 self._lead(event.term)
             case LostLeadership():
                 self._leader = event.leader
@@ -401,7 +398,8 @@ class Leader:
         """This leader's `LeadCommand` is applied."""
         self._active = True
         self.schedule.begin(now)
-        self._requested, self._caller_waits = None, False
+        self._requested = None
+        self._caller_waits = False
         self._members.begin(now)
         self._epochs.begin()
         self._rollbacks.begin(now)
@@ -469,7 +467,7 @@ class Leader:
             self._context.refuse(proposal.request, "not-leader", "another coordinator leads")
             proposal = None
         if 0 < self._context.term < self._ledger.state.term:
-            # Another leader's `LeadCommand` is applied. The driver will report that later, but this one can do nothing any more.
+            # Another leader's `LeadCommand` was applied. Step down now, without waiting for the driver to report it.
             self._stop("not-leader")
             return
         if proposal is None:
@@ -503,15 +501,15 @@ class Leader:
                         # would find no host for them.
                         self._requested = "a participant has left"
             case ("commit", _) if result.get("left"):
-                self._epochs.keep(now)  # those who leave hear of the commit first
+                self._epochs.keep(now)  # departing members must learn of the commit before their sessions end
                 self._members.topology_changed(list(result["left"]), now)
             case ("configure",):
                 if proposal.request and result["ok"] and self._ledger.policy.triggers is not None:
-                    self._requested = self._requested or "the policy has changed"  # its order has the new limits
+                    self._requested = self._requested or "the policy has changed"  # `StartEpoch` carries the new limits
                 self._handovers.look_again()
             case ("resume", session):
                 self._handovers.ended(int(session))
-                # The next agents would have to wait for an epoch, and workers share their effect ledger.
+                # An epoch now would delay the remaining agents, and can wait since workers share one effect ledger.
                 more_follow = self._context.in_database and bool(self._ledger.state.suspended)
                 if result["ok"] and result["former"] != result["participant"] and not more_follow:
                     # A rollback to an earlier epoch would need the effect ledger of their former host.
@@ -529,16 +527,16 @@ class Leader:
                 self._found()
             case ("found",) if not result["ok"]:
                 self._not_founded = (
-                    f"the store says that this cluster is a fork, and the coordinators' folders say otherwise: {result['sentence']}; "
-                    "start its coordinators with empty folders"
+                    "the store marks this cluster as a fork, but the coordinators' folders do not: "
+                    f"{result['sentence']}; start its coordinators with empty folders"
                 )
             case ("rollback",):
                 self._rollbacks.answered("rollback", result, now)
             case _:
-                pass  # seal, commit, abort, forsake: the ledger says it all
+                pass  # seal, commit, abort, forsake: reconciliation finds the result in the ledger
 
     def _dismissed(self, now: Instant, *, aborted: bool) -> None:
-        """A participant without agents is gone. If it comes and goes all the time, epochs must still be taken."""
+        """Handle the loss of a participant without agents, so that one that flaps cannot starve epochs."""
         ledger = self._ledger
         if aborted and self._requested is None:
             self._requested = "in place of one that a participant without agents has aborted"
@@ -620,8 +618,8 @@ class Leader:
         if self._active and (record is None or not record.live):
             self._members.fence_stranger(connection, session)
         else:
-            # The session may be healthy: the message came on its old connection, or this leader has just begun. Fencing would
-            # stop a process that only has to register again.
+            # The session may be healthy: the message came on its old connection, or this leader is new. Fencing
+            # would stop a process that only has to register again.
             self._context.close(connection, "register first")
 
     # --- requests ---------------------------------------------------------------------------------------------------
@@ -637,7 +635,7 @@ class Leader:
             self._start(event.reason or "manual", event)
 
     def _settles(self) -> bool:
-        """Whether all participants are there, so that a join, a leave or a rollback ends without anybody's help."""
+        """Whether all participants are connected, so that a join, leave or rollback will finish unaided."""
         ledger = self._ledger
         rollback = ledger.state.rollback
         return (
@@ -647,7 +645,8 @@ class Leader:
         )
 
     def _keep_triggers(self, now: Instant) -> None:
-        waiting, self._triggers = self._triggers, []
+        waiting = self._triggers
+        self._triggers = []
         for trigger, until in waiting:
             code, text = self._obstacle(now)
             if not code:
@@ -684,7 +683,7 @@ class Leader:
         if not self._active:
             self._context.refuse(event.request, "not-leader", "this coordinator does not lead")
         elif self._context.proposals.busy("configure"):
-            self._context.refuse(event.request, "busy", "another change of policy is on its way")
+            self._context.refuse(event.request, "busy", "another policy change is in progress; try again")
         else:
             self._context.propose(
                 ("configure",),
@@ -709,7 +708,7 @@ class Leader:
         if not self._active:
             self._context.refuse(event.request, "not-leader", "this coordinator does not lead")
         elif self._context.proposals.full:
-            self._context.refuse(event.request, "busy", "too many changes are on their way")
+            self._context.refuse(event.request, "busy", "too many changes are in progress; try again")
         else:
             self._context.propose(("request", event.request), event.command, request=event.request)
 
@@ -724,19 +723,19 @@ class Leader:
         else:
             self._context.propose(("forget", name), ForgetCommand(participant=name), request=event.request)
 
-    # --- the level --------------------------------------------------------------------------------------------------
+    # --- reconciliation -----------------------------------------------------------------------------------------------
 
     def _keep(self, now: Instant) -> None:
-        """Do what is missing."""
+        """Let each component take its next actions, then start an epoch if one is due."""
         if not self._context.proposals.busy("identify") and self._ledger.state.policy is not None:
-            # Nobody is registered before that. Ids and tokens are derived from the identity, and the policy says
-            # which durability a participant has and whether its turns leave a history.
+            # Registration needs both: ids are derived from the identity, and the policy sets a participant's
+            # durability and whether it records history.
             for session in self._members.take_waiting(now):
                 self._brief(session, now)
         self._members.look_for_silent(now)
         self._members.keep_probing(now)
         self._effect_leases.keep()
-        self._rules.keep(now)
+        self._rules.keep(now)  # before commits are announced, so that a new rule holds back their outputs
         self._members.keep_gaps()
         self._members.keep_catalogs()
         self._epochs.keep(now)
@@ -744,7 +743,7 @@ class Leader:
         self._rollbacks.keep(now)
         self.collector.keep(now)
         self._members.keep_topology(now)
-        self._handovers.keep(now)
+        self._handovers.keep(now)  # after the members have been sent the topology
         self._keep_triggers(now)
         leaving = self._leaving
         due = self._due_at()
@@ -761,8 +760,10 @@ class Leader:
         return self._looked_at[1]
 
     def _earliest_start(self) -> Instant:
-        """When the pause after the last epoch is over. Stopped agents and callers do not wait for it, unless epochs fail."""
-        last_ended, policy, failures = self._epochs.last_ended, self._ledger.policy, self._ledger.state.failures
+        """When the pause after the last epoch ends. Handovers and waiting callers skip it, unless epochs fail."""
+        last_ended = self._epochs.last_ended
+        policy = self._ledger.policy
+        failures = self._ledger.state.failures
         if self._leaving and last_ended is not None:
             return Instant(last_ended + min(failures, 10) * _RETRY_PAUSE_NS)
         if self._caller_waits and not failures and not self.collector.swamped:
@@ -770,7 +771,7 @@ class Leader:
         return earliest_start(policy, last_ended=last_ended)
 
     def _brief(self, session: int, now: Instant) -> None:
-        """Tell a session that has registered what is going on."""
+        """Send a newly registered session every command that is pending for it."""
         self._rollbacks.restoring.brief(session, now)
         self._epochs.brief(session, now)
         self._handovers.brief(session)
@@ -781,7 +782,7 @@ class Leader:
         return self.schedule.due_at(self._epochs.last_ended)
 
     def _obstacle(self, now: Instant) -> tuple[str, str]:
-        """Code and sentence of what forbids a start now; empty if nothing does."""
+        """Return the code and message of whatever prevents an epoch from starting, or empty strings."""
         ledger = self._ledger
         open_epochs = ledger.epochs.open()
         if len(open_epochs) >= ledger.epochs.open_max:
@@ -801,7 +802,8 @@ class Leader:
         return "", ""
 
     def _start(self, reason: str, trigger: EpochTriggered | None = None) -> None:
-        self._requested, self._caller_waits = None, False
+        self._requested = None
+        self._caller_waits = False
         self._context.propose(
             ("start",),
             StartCommand(

@@ -1,13 +1,11 @@
-"""Which participants are connected, when they were last heard, and who has accepted the topology.
+"""Tracks which participants are connected, when each last sent a message, and which have accepted the topology.
 
-Each leader has its own table, which is not replicated.
+The table is local to one leader. A lease runs on its monotonic clock, from the participant's last message.
 
-A lease is measured on this leader's monotonic clock, from when the leader last heard the participant.
-
-After a change of leader all leases start anew. Until a participant is heard, its lease is longer by `RECONNECT_NS`: it must
-first notice that the old leader is gone, and may try a coordinator that hangs before it finds this one. Without that time a
-leader that stops would cost every participant its session. The same holds after this leader itself slept (a stopped process,
-a stalled loop), because then it may have missed what participants said.
+All leases restart after a leader change, and are extended by `RECONNECT_NS` until the first message. A participant
+must first notice that the old leader is gone, and may try a hung coordinator before it finds this one. Without the
+extension, a leader failure would end every session. The same applies after this leader itself was paused (a stopped
+process, a stalled loop), because it may have missed messages.
 
 The ledger decides who is a member. This table only knows how to reach them.
 """
@@ -38,7 +36,7 @@ class Lease(msgspec.Struct, kw_only=True):
     why_gone: str = ""
     """Why its last connection closed."""
     gone_at: Instant | None = None
-    """When this leader saw its connection close; None: it is connected, or has not connected to this leader yet."""
+    """When its connection closed. None if it is connected, or has never connected to this leader."""
     listens: bool = False
     """Its port accepted the last probe, so a closed connection does not mean that the process has ended."""
     evict_at: int | None = None
@@ -46,14 +44,14 @@ class Lease(msgspec.Struct, kw_only=True):
     newcomer: bool = False
     """It became a member with the current topology version, and this leader saw that."""
     grace_ns: int = 0
-    """Time on top of the lease, until it is heard."""
+    """Extra lease time, until its next message arrives."""
     met: bool = False
     """It has registered with this leader."""
     rule: LeaseRule = "none"
-    """What it was told about its effect lease."""
+    """The effect lease rule that it was last sent."""
 
     def heard(self, now: Instant) -> None:
-        """A message of it has arrived."""
+        """Renew the lease, because a message has arrived."""
         self.heard_at = now
         self.grace_ns = 0
 
@@ -65,7 +63,7 @@ class Leases:
         self._ledger = ledger
         self._override_ns = override_ns
         self.next_check = Instant(0)
-        """When `silent` wants to be asked next."""
+        """When `silent` should next be called."""
         self._unsure_until = Instant(0)
         self._by_session: dict[int, Lease] = {}
         self._session_of: dict[int, int | None] = {}
@@ -84,7 +82,7 @@ class Leases:
 
     @property
     def _pace_ns(self) -> int:
-        """Patience with silence must not delay noticing a closed connection, or this leader's own pause."""
+        """The time base for checks, capped so that a long timeout does not delay detecting disconnects or pauses."""
         return self._override_ns or min(self.lease_ns, LEASE_NS)
 
     # --- leadership -------------------------------------------------------------------------------------------------
@@ -108,11 +106,11 @@ class Leases:
     # --- connections ------------------------------------------------------------------------------------------------
 
     def connected(self, connection: int) -> None:
-        """A connection that has not registered yet."""
+        """Track a new connection, which has not registered yet."""
         self._session_of[connection] = None
 
     def disconnected(self, connection: int, reason: str, now: Instant) -> int | None:
-        """A connection has closed; returns the session that has none now. Its lease still counts from when it was last heard."""
+        """Remove a connection and return its session, if any. The lease still runs from the last message."""
         session = self._session_of.pop(connection, None)
         lease = None if session is None else self._by_session.get(session)
         if lease is not None and lease.connection == connection:
@@ -136,7 +134,8 @@ class Leases:
         replaced = lease.connection
         if replaced is not None:
             self._session_of[replaced] = None
-        lease.connection, lease.met = connection, True
+        lease.connection = connection
+        lease.met = True
         lease.gone_at = None
         lease.heard(now)
         self._session_of[connection] = session
@@ -148,7 +147,7 @@ class Leases:
         self._by_session.setdefault(session, Lease(participant=participant, session=session, heard_at=now))
 
     def lease_of(self, connection: int) -> Lease | None:
-        """Who speaks on this connection; None: nobody registered on it, or its session has ended."""
+        """Return the lease of the live session registered on this connection, if any."""
         session = self._session_of.get(connection)
         return None if session is None else self._by_session.get(session)
 
@@ -192,7 +191,7 @@ class Leases:
         lease = self._by_session.get(session)
         if version == self._topology and lease is not None and lease.connection is not None:
             self._not_ready.pop(session, None)
-            # It could use its channels, so it does not hold up the others. From now on only its lease decides whether it is lost.
+            # It no longer blocks the others, so from now on only its lease decides whether it is lost.
             lease.newcomer = False
 
     def not_ready(self) -> list[int]:
@@ -210,12 +209,12 @@ class Leases:
 
     def suspected(self) -> str:
         """A participant whose connection has closed and that is neither back nor lost; "" if there is none."""
-        return next((each.participant for each in self._by_session.values() if each.gone_at is not None), "")
+        return next((lease.participant for lease in self._by_session.values() if lease.gone_at is not None), "")
 
     # --- leases -----------------------------------------------------------------------------------------------------
 
     def busy(self, lease: Lease, now: Instant) -> None:
-        """Its process runs, but can neither speak, nor dial, nor accept a topology. The times for all that begin anew."""
+        """Restart the timeouts of a live process whose blocked event loop cannot send, connect or accept a topology."""
         lease.heard(now)
         if lease.connection is None:
             lease.grace_ns = RECONNECT_NS
@@ -225,15 +224,15 @@ class Leases:
             self.topology_since = now
 
     def was_awake(self, now: Instant) -> bool:
-        """Whether this leader has run without a pause lately. One that has slept may not know yet that another one leads."""
+        """Whether this leader has run without pauses recently. A paused one may have been replaced unknowingly."""
         return self._unsure_until <= now <= self.next_check + self._pace_ns // 2
 
     def silent(self, now: Instant, suspect_ns: int | None = None) -> list[Lease]:
-        """Sessions whose lease is over, oldest session first. Ask when `next_check` has come.
+        """Return the sessions whose lease has expired, oldest first. Does nothing before `next_check`.
 
         Args:
-            now: Instant.
-            suspect_ns: Sessions whose connection closed this long ago count as silent, too, unless their port is open.
+            now: The current instant.
+            suspect_ns: Sessions whose connection closed this long ago also expire, unless their port is open.
                 None: only the lease decides.
         """
         if now < self.next_check:
@@ -243,7 +242,8 @@ class Leases:
         if slept_ns > self._pace_ns // 2:
             self._unsure_until = Instant(now + self._pace_ns)
             for lease in self._by_session.values():
-                lease.heard_at, lease.grace_ns = now, RECONNECT_NS
+                lease.heard_at = now
+                lease.grace_ns = RECONNECT_NS
                 lease.gone_at = None
             self.topology_since = now  # the answers of newcomers may have come meanwhile, unread
             return []

@@ -1,4 +1,4 @@
-"""What only a leader knows of sessions and open epochs, for the status."""
+"""Exposes the leader's in-memory, unreplicated state to the status API."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class LiveNotes:
-    """What only a leader knows of sessions and open epochs, at one instant."""
+    """A read-only view of sessions, open epochs and recovery at one instant."""
 
     def __init__(
         self,
@@ -45,11 +45,11 @@ class LiveNotes:
         return (self._now - lease.heard_at) // MILLISECOND_NS if lease is not None else None
 
     def with_reports(self, record: EpochRecord) -> EpochRecord:
-        """The record of an epoch, with the reports that wait at this leader."""
+        """The record of an epoch, including the reports that this leader has buffered."""
         return self._epochs.with_reports(record)
 
     def phase_of(self, epoch: int, participant: str) -> str | None:
-        """The last phase that a participant told; None: not known here."""
+        """The last phase that a participant reported, or None if unknown."""
         notes = self._epochs.notes.get(epoch)
         progress = notes.progress.get(participant) if notes is not None else None
         return progress.phase if progress is not None else None
@@ -69,7 +69,7 @@ class LiveNotes:
         return self._rollbacks.state()
 
     def recovery_waits_ms(self) -> int | None:
-        """Time until recovery goes on by itself; None: time alone changes nothing."""
+        """The time until recovery continues automatically, or None if it is not waiting on a timer."""
         until = self._rollbacks.waits_until(self._now)
         return None if until is None else (until - self._now) // MILLISECOND_NS
 

@@ -1,4 +1,8 @@
-"""Tells the members of an epoch whose markers to await. `protocol.snapshot.idle_channels` has the rules."""
+"""Lets an epoch skip Chandy-Lamport markers on idle channels.
+
+Each member reports to which peers it sends markers. Once all have reported, the leader sends each member the sources
+whose markers it must await. `protocol.snapshot.idle_channels` has the rules.
+"""
 
 from __future__ import annotations
 
@@ -14,16 +18,19 @@ if TYPE_CHECKING:
 
 
 def begin(context: LeaderContext, record: EpochRecord) -> MarkedChannels | None:
-    """None if this leader has not met a member. When that one registers, it marks all its channels anyway."""
+    """Start tracking an epoch's markers.
+
+    Returns None if a member has not registered with this leader, since it will then mark all its channels anyway.
+    """
     leases = (context.leases.lease(member.session) for member in record.members.values())
-    able = all(lease is not None and lease.met for lease in leases)
-    return MarkedChannels(record.members) if able else None
+    all_registered = all(lease is not None and lease.met for lease in leases)
+    return MarkedChannels(record.members) if all_registered else None
 
 
 def told(
     context: LeaderContext, record: EpochRecord, notes: EpochNotes, member: str, targets: tuple[str, ...] | None
 ) -> None:
-    """A member has told to whom it sends markers. If it was the last, all get the answer."""
+    """Record a member's marker targets (None means all). After the last member's report, answer everyone."""
     if notes.marked is not None and notes.marked.tell(member, targets):
         for name in sorted(record.members):
             _answer(context, record, notes, name)
@@ -38,8 +45,10 @@ def registered(context: LeaderContext, record: EpochRecord, notes: EpochNotes, m
 def _answer(context: LeaderContext, record: EpochRecord, notes: EpochNotes, member: str) -> None:
     if notes.marked is None or not notes.marked.complete:
         return
-    awaited, progress = notes.marked.awaited(member), notes.progress.get(member)
+    awaited = notes.marked.awaited(member)
+    progress = notes.progress.get(member)
     if progress is not None and awaited.issuperset(progress.open_channels):
-        return  # markers close all that is open there
-    session, sources = record.members[member].session, tuple(sorted(awaited))
+        return  # every channel that is still open there will get a marker
+    session = record.members[member].session
+    sources = tuple(sorted(awaited))
     context.send(session, AwaitMarkers(term=context.term, session=session, epoch=record.epoch, sources=sources))

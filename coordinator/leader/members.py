@@ -1,15 +1,16 @@
-"""The leader's dealings with participants: registration, leases, leaves, topology.
+"""Manages cluster membership: registration, failure detection, graceful shutdown and topology changes.
 
 Rules:
-    * The ledger gives sessions. The same boot id on a new connection resumes its session without an entry in the log, so
-      that a change of leader does not flood it with ten thousand registrations.
-    * A new topology waits for the end of all open epochs, and no epoch starts while a change of topology waits. So neither can
-      starve the other.
-    * A participant that registers is told everything again: the topology, open epochs and committed ones. Each message that
-      it repeats is answered again (R5).
-    * A session that has ended stays ended. A process that still uses it is fenced (D14).
-    * A participant without agents that is gone is dismissed: nobody is rolled back. If it has held up an epoch, that epoch
-      starts before the next one of its sort registers.
+    * The ledger assigns sessions. A process that reconnects with the same boot id resumes its session without a
+      ledger entry, so that a leader change does not flood the log with ten thousand registrations.
+    * A topology change waits for all open epochs, and no epoch starts while one is waiting. Neither starves the other.
+    * A participant that registers is resent the topology and the state of recent epochs. Every repeated message is
+      answered again.
+    * An ended session never resumes. A process that still uses it is fenced.
+    * A failed participant without agents is *dismissed*, which needs no rollback. If it delayed an epoch, that epoch
+      starts before another such participant registers.
+
+A registration with `stands_in` comes from a recovery worker: another host acting for a lost participant, from its log.
 """
 
 from __future__ import annotations
@@ -82,18 +83,18 @@ if TYPE_CHECKING:
 _HEAD_BYTES = 256
 """The most that id, term and numbers add to the measured size of a command."""
 _SILENT_NS = 4 * HEARTBEAT_NS
-"""A process that has said nothing for so long may be dead."""
+"""A process that has been silent this long may be dead."""
 
 
 class Members:
-    """Sessions and the topology. Part of `Leader`; acts only while it leads.
+    """Sessions and the topology. Part of `Leader`; active only while it leads.
 
     Args:
-        context: Shared with the other parts.
-        where: Called with a participant and the present instant. Returns the newest open epoch that the participant is a
-            member of (0: none), what members that have not reported wait for, and how many they are.
+        context: State shared by the leader's components.
+        where: Given a participant and the time, returns its newest open epoch (or 0), and the progress and count of
+            that epoch's unreported members.
         settle_ns: A join or leave waits this long for others.
-        effect_leases: Has the rule that a participant is told when it registers.
+        effect_leases: Provides the lease rule that is sent at registration.
         stand_ins: Knows which host may register for a lost participant.
         fitness: Knows which workers cannot commit or cannot be reached.
     """
@@ -115,7 +116,7 @@ class Members:
         self._settle_ns = settle_ns
         self._prober = Prober(context)
         self._gaps = NO_GAPS
-        """As the participants know them."""
+        """The gaps (periods whose steps may be unrecorded) as last sent to the participants."""
         self._catalogs: tuple[CatalogStatus, ...] = ()
         """As last sent to the participants."""
         self._catalogs_membership = -1
@@ -129,25 +130,28 @@ class Members:
         self._before: dict[str, str] = {}
         """Participant -> boot id of its last process, before that registration."""
         self._written: dict[str, Written] = {}
-        """Participant -> what its heartbeats have said of its folder. It stays true, whoever leads."""
+        """Participant -> how far it has written its log, by its heartbeats. Stays valid across terms."""
         self._kinds: tuple[int, tuple[str, ...]] = 0, ()
         """A topology's version, and the kinds of agents that were known then."""
         self._settled_at: Instant | None = None
-        """When the changes that wait go into the next topology; None: none waits. The pause lets changes come together."""
+        """When the pending membership changes are batched into the next topology. None if there are none."""
         self._members: dict[str, int] = {}
-        """Participant -> session in the newest topology that this leader saw. It shows who is new in the next one."""
+        """Participant -> session in the newest topology seen, used to find the newcomers of the next one."""
         self._epoch_first: tuple[int, Instant] = (0, Instant(0))
         """Participants without agents wait until this epoch has started, or until this instant."""
 
     def begin(self, now: Instant) -> None:
-        """This leader's `LeadCommand` is applied: read from the ledger who is there."""
+        """Start a term by loading the live participants from the ledger."""
         ledger = self._context.ledger
         self._proposed.clear()
         self._before.clear()
-        self._settled_at, self._gaps = None, ledger.state.gaps
+        self._settled_at = None
+        self._gaps = ledger.state.gaps
         self._prober.clear()
         self._fitness.clear()
-        self._context.leases.begin(((each.id, each.session) for each in ledger.participants.all() if each.live), now)
+        self._context.leases.begin(
+            ((record.id, record.session) for record in ledger.participants.all() if record.live), now
+        )
         for record in ledger.participants.all():
             if record.live:
                 self._prober.attached(record.session, record.address, now)
@@ -156,7 +160,7 @@ class Members:
         self._told = ledger.state.topology.version if ledger.state.incarnation_begun else 0
 
     def end(self) -> None:
-        """Leadership is over."""
+        """Drop pending work after losing leadership."""
         self._waiting.clear()
         self._proposed.clear()
         self._before.clear()
@@ -165,7 +169,7 @@ class Members:
     # --- registration -----------------------------------------------------------------------------------------------
 
     def register(self, connection: int, message: Register) -> None:
-        """A participant introduces itself."""
+        """Validate a registration, and queue or reject it."""
         refusal = self._check(message)
         if refusal is None and (self._context.leases.lease_of(connection) or connection in self._waiting):
             refusal = ("wrong-version", "this connection has registered already")
@@ -175,38 +179,39 @@ class Members:
             self._waiting[connection] = message
 
     def disconnected(self, event: Disconnected, now: Instant) -> None:
-        """A connection is gone. Its registration is dropped if it still waits, and the process behind it may be gone, too."""
+        """Drop a closed connection's queued registration, and probe whether its process has died."""
         self._waiting.pop(event.connection, None)
         session = self._context.leases.disconnected(event.connection, event.reason, now)
         if session is not None:
             self._prober.disconnected(session, now)
 
     def registered(self, participant: str, result: Result, now: Instant) -> Iterator[int]:
-        """The ledger has decided on a registration. Yields the session if it can now be told of open epochs and rollbacks."""
+        """Handle the ledger's result for a registration. Yields the session if it was accepted and is connected."""
         connection, message = self._proposed.pop(participant)
         before = self._before.pop(participant)
-        there = self._context.leases.is_open(connection)
+        is_connected = self._context.leases.is_open(connection)
         if not result["ok"]:
-            if there:
+            if is_connected:
                 self._refuse(connection, *self._refusal(participant, result, now))
             return
         if "unfit" in result:
-            if there:
+            if is_connected:
                 self._context.send_to(connection, RegisterRefused(code="unfit", sentence=str(result["unfit"])))
                 self._context.close(connection, "unfit")
             return
         session = int(result["session"])
-        if there:
+        if is_connected:
             yield from self._attach(message, session, connection, now, before)
         else:
             self._context.leases.expect(participant, session, now)
 
     def _refusal(self, participant: str, result: Result, now: Instant) -> tuple[str, str]:
-        """The ledger's refusal. One for now, if the process that holds the id is silent: its lease may be of any length."""
-        leases, known = self._context.leases, self._context.ledger.state.participants.get(participant)
+        """Return the ledger's refusal, made retryable (``full``) if the id's current holder may soon be gone."""
+        leases = self._context.leases
+        known = self._context.ledger.state.participants.get(participant)
         holder = None if known is None or result["code"] != "id-taken" else leases.lease(known.session)
         if holder is not None and known is not None and known.stands_in:
-            return "full", f"{known.stands_in} stands in for {participant}, and has not handed its agents over yet"
+            return "full", f"{known.stands_in} is recovering {participant}, and has not handed its agents over yet"
         if holder is not None and (holder.connection is None or now - holder.heard_at > _SILENT_NS):
             return (
                 "full",
@@ -215,20 +220,21 @@ class Members:
         return str(result["code"]), str(result["sentence"])
 
     def wrote(self, participant: str, written: Written) -> None:
-        """A heartbeat has said how far the participant's folder is written."""
+        """Record how far a participant has written its log, so that a stale copy can be detected later."""
         if written.session:
             self._written[participant] = written
 
     def _known_written(self, participant: str) -> Written:
-        state, heard = self._context.ledger.state, self._written.get(participant, NOTHING_WRITTEN)
+        state = self._context.ledger.state
+        reported = self._written.get(participant, NOTHING_WRITTEN)
         for epoch in sorted(state.epochs, reverse=True) if participant in state.participants else ():
             member = state.epochs[epoch].members.get(participant)
             if member is not None and member.snapshot:
-                return heard.plus(Written(session=member.session, epoch=epoch))
-        return heard
+                return reported.plus(Written(session=member.session, epoch=epoch))
+        return reported
 
     def take_waiting(self, now: Instant) -> Iterator[int]:
-        """Continue with the registrations that wait; yields sessions that were resumed."""
+        """Process the queued registrations, and yield the sessions that were resumed."""
         context = self._context
         for connection, message in list(self._waiting.items()):
             if message.participant in self._proposed:
@@ -236,11 +242,11 @@ class Members:
             known = context.ledger.state.participants.get(message.participant)
             if message.stands_in and not self._may_stand_in(known, message):
                 del self._waiting[connection]
-                self._refuse(connection, "fenced", f"no order lets this process stand in for {message.participant}")
+                self._refuse(connection, "fenced", f"this process was not assigned to recover {message.participant}")
                 continue
             if known is not None and known.has_handed_over and known.boot_id == message.boot_id:
                 del self._waiting[connection]
-                self._refuse(connection, "left", f"{known.id} has left in order")  # `Left` did not reach it
+                self._refuse(connection, "left", f"{known.id} has already shut down gracefully")  # it missed `Left`
                 continue
             if (
                 known is not None
@@ -279,7 +285,7 @@ class Members:
         self._epoch_first = (self._context.ledger.state.epoch + 1, Instant(now + EPOCH_FIRST_NS))
 
     def _stands_by(self, message: Register) -> bool:
-        """It declares an agent of another member, which is lost or is about to be."""
+        """Whether the registration declares an agent of another member that is lost, or about to be."""
         context = self._context
         participants = context.ledger.participants
         if context.ledger.policy.recovery == "off":
@@ -291,13 +297,13 @@ class Members:
         return bool(participants.of_lost_members(message.agents, but=message.participant))
 
     def _is_replaced(self, known: ParticipantRecord, message: Register, now: Instant) -> bool:
-        """Another process has come in place of one whose connection is closed. Then that one is lost, and this one waits."""
+        """If a new process replaces a disconnected one, mark the old one lost and return True: the new one waits."""
         lease = self._context.leases.lease(known.session)
         if self._context.ledger.policy.recovery == "off" or not known.live or known.boot_id == message.boot_id:
             return False
         begun = self._context.ledger.state.incarnation_begun
         if lease is not None and known.stands_in and (message.resumes is not None or not begun):
-            # It has taken the log from its stand-in, or it costs no further rollback.
+            # It has taken its log back from the recovery worker, or ending that worker costs no extra rollback.
             self._mark_lost(lease, f"{known.id} itself is back", now)
             return True
         if lease is None or lease.gone_at is None:
@@ -341,7 +347,7 @@ class Members:
         rest = agents[offset:]
         command = _command(message, rest, announced=offset, standby=self._stands_by(message))
         unfit = unfit_log(context.ledger.state.participants.get(message.participant), message)
-        # A process that cannot replay a shared log has not read to its end, where a stand-in may just have written.
+        # A process that cannot replay a shared log has not read its end, where a recovery worker may have written.
         has_read_all = command.resumes or (unfit and not message.shared_log)
         if has_read_all and message.written.lacks(self._known_written(message.participant)):
             command = msgspec.structs.replace(command, resumes=None)  # its log of turns is an older copy
@@ -368,7 +374,7 @@ class Members:
         )
 
     def _check(self, message: Register) -> tuple[str, str] | None:
-        """Code and sentence of a refusal that needs no decision of the ledger; None: the message is well formed."""
+        """Validate a registration statically. Return the code and message of the error, or None."""
         cluster = self._context.ledger.state.cluster
         if message.protocol != PROTOCOL_VERSION:
             return "wrong-version", other_version(
@@ -378,16 +384,20 @@ class Members:
             return "wrong-cluster", f"this is cluster {cluster}, not {ascii(message.cluster)[:80]}"
         origin = self._context.ledger.state.origin
         if (origin is not None and origin.dry_run) != message.dry_run:
-            return "dry-run", (
-                f"cluster {cluster} is a fork in dry-run, and the store of {ascii(message.participant)[:80]} does not say so: "
-                "use the fork's store"
-                if not message.dry_run
-                else f"the store of {ascii(message.participant)[:80]} is of a fork in dry-run, and cluster {cluster} is none"
+            name = ascii(message.participant)[:80]
+            if message.dry_run:
+                return "dry-run", f"the store of {name} belongs to a fork in dry-run, but cluster {cluster} is not one"
+            return (
+                "dry-run",
+                f"cluster {cluster} is a fork in dry-run, but {name} has another store: use the fork's store",
             )
         if len(message.agents) > AGENTS_PER_PARTICIPANT_MAX:
             return (
                 "too-many",
-                f"{len(message.agents)} agents; at most {AGENTS_PER_PARTICIPANT_MAX} are taken: use several participants, or hosts=[Kind]",
+                (
+                    f"{len(message.agents)} agents exceed the limit of {AGENTS_PER_PARTICIPANT_MAX}: "
+                    "use several participants, or hosts=[Kind]"
+                ),
             )
         try:
             participant_id(message.participant)
@@ -404,11 +414,11 @@ class Members:
         if not (0 < len(boot_id) <= BOOT_ID_CHARS_MAX and boot_id.isascii() and boot_id.isprintable()):
             return "bad-name", f"boot id {ascii(boot_id)[:80]} is not 1 to {BOOT_ID_CHARS_MAX} printable characters"
         if len(message.address) > ADDRESS_CHARS_MAX or not message.address.isprintable():
-            return "bad-name", f"address {ascii(message.address)[:80]} is not one"
+            return "bad-name", f"address {ascii(message.address)[:80]} is too long or has unprintable characters"
         if len(set(message.agents)) != len(message.agents):
             return "bad-name", "an agent is named twice"
         try:
-            # Make the command with a head that is never proposed, to find any bad field before it can reach the log.
+            # Round-trip the command with a dummy id, to catch invalid fields before they reach the log.
             command = msgspec.structs.replace(_command(message, message.agents), id=("check", 1), term=0)
             command = msgspec.convert(msgspec.to_builtins(command), RegisterCommand)
         except (msgspec.ValidationError, OverflowError) as error:
@@ -417,7 +427,7 @@ class Members:
         if rest > COMMAND_BYTES_MAX // 2:
             return (
                 "too-many",
-                f"targets and agent kinds take {rest} bytes; {COMMAND_BYTES_MAX // 2} fit: name no targets",
+                f"targets and agent kinds take {rest} bytes, over the limit of {COMMAND_BYTES_MAX // 2}: omit targets",
             )
         return None
 
@@ -436,7 +446,8 @@ class Members:
     def _attach(
         self, message: Register, session: int, connection: int, now: Instant, before: str = ""
     ) -> Iterator[int]:
-        context, participant = self._context, message.participant
+        context = self._context
+        participant = message.participant
         self.keep_catalogs()
         replaced = context.leases.attach(participant, session, connection, now)
         if replaced is not None:
@@ -490,12 +501,13 @@ class Members:
                     context.send(record.session, message)
 
     def keep_gaps(self) -> None:
-        """Tell everybody if a gap was opened or closed."""
-        context, gaps = self._context, self._context.ledger.state.gaps
+        """Notify all participants if a gap was opened or closed."""
+        context = self._context
+        gaps = self._context.ledger.state.gaps
         if gaps is not self._gaps:
             self._gaps = gaps
-            for each in context.ledger.participants.all():
-                context.send(each.session, GapsChanged(term=context.term, session=each.session, gaps=gaps))
+            for record in context.ledger.participants.all():
+                context.send(record.session, GapsChanged(term=context.term, session=record.session, gaps=gaps))
 
     # --- leases and leaves ------------------------------------------------------------------------------------------
 
@@ -544,12 +556,12 @@ class Members:
             self._mark_lost(lease, event.cause, now)
 
     def leader_lapsed(self, silent: str, now: Instant) -> None:
-        """Nobody needs time to find this leader, and the sessions in the last one's process have had their lease."""
+        """The previous leader's database lease expired: end its sessions, and cancel the others' reconnect grace."""
         records = self._context.ledger.state.participants
-        for lease in [each for each in self._context.leases.all() if not each.met]:
+        for lease in [lease for lease in self._context.leases.all() if not lease.met]:
             lease.grace_ns = 0
             if silent in {lease.participant, records[lease.participant].stands_in}:
-                self._mark_lost(lease, "its process has led, and has not renewed its lease in the database", now)
+                self._mark_lost(lease, "its process was the leader, and has not renewed its lease in the database", now)
 
     def broken(self, message: StreamBroken, now: Instant) -> None:
         """A member reports that a peer has continued from a log that lacks something. The peer is lost."""
@@ -565,7 +577,7 @@ class Members:
             return  # `look_for_silent` finds it again
         epoch, waiting, count = self._where(lease.participant, now)
         record = context.ledger.participants.by_session(lease.session)
-        # The ledger of a cluster without an identity may hold sessions from before an upgrade. Their input needs a rollback.
+        # A cluster without an identity may hold sessions from before an upgrade. Their input needs a rollback.
         sends_again = lease.met or bool(context.ledger.state.identity)
         dismissed = sends_again and record is not None and record.agentless
         context.propose(
@@ -581,7 +593,7 @@ class Members:
         )
 
     def leave(self, lease: Lease) -> None:
-        """A participant wants to leave in order."""
+        """Handle a participant's request to shut down gracefully."""
         context = self._context
         record = context.ledger.participants.by_session(lease.session)
         if record is None or not record.live:
@@ -590,12 +602,12 @@ class Members:
             context.propose(("leave", str(lease.session)), LeaveCommand(session=lease.session))
 
     def lost(self, session: int) -> None:
-        """The ledger has ended a session without a goodbye."""
+        """Fence a session that the ledger has marked as lost."""
         record = self._context.ledger.participants.by_session(session)
         self.fence(session, record.cause if record is not None else "this session has ended")
 
     def left(self, session: int) -> None:
-        """The ledger has ended a session in order."""
+        """Confirm a graceful shutdown that the ledger has recorded."""
         self._context.send(session, Left(term=self._context.term, session=session))
         self._context.leases.forget(session)
         self._prober.forget(session)
@@ -607,7 +619,7 @@ class Members:
             self.left(session)
 
     def fence(self, session: int, reason: str) -> None:
-        """Tell a session that it has ended, and hang up."""
+        """Notify a session that it has ended, and close its connection."""
         self._context.send(session, Fenced(term=self._context.term, session=session, reason=sentence(reason)))
         connection = self._context.leases.forget(session)
         self._prober.forget(session)
@@ -630,18 +642,17 @@ class Members:
         if not ledger.state.incarnation_begun:
             return
         if self._told != ledger.state.topology.version:
-            self.topology_changed([], now)  # agents were resumed, or a rollback is done: this is the order to begin
+            self.topology_changed([], now)  # after a resume or a rollback, the new topology is the signal to start
         if not ledger.participants.topology_is_stale or (
             ledger.policy.recovery != "off" and ledger.participants.lost_members()
         ):
             self._settled_at = None
             return
         if self._settled_at is None:
-            # If the members are the same and only sessions have changed, everybody is back, so there is nobody to wait for.
-            same = [each.id for each in ledger.participants.wanted_members()] == [
-                each.id for each in ledger.state.topology.members
-            ]
-            self._settled_at = now if same else Instant(now + self._settle_ns)
+            # If only sessions have changed, all members are back and there is nobody to wait for.
+            wanted = [member.id for member in ledger.participants.wanted_members()]
+            current = [member.id for member in ledger.state.topology.members]
+            self._settled_at = now if wanted == current else Instant(now + self._settle_ns)
         if context.ledger.epochs.open() or context.proposals.busy("topology"):
             return
         if now >= self._settled_at:
@@ -649,7 +660,7 @@ class Members:
             context.propose(("topology",), TopologyCommand(version=version))
 
     def topology_changed(self, left: list[int], now: Instant) -> None:
-        """The ledger has another topology: tell its members, and those who have left."""
+        """Announce a new topology to its members, and confirm the sessions that left."""
         context = self._context
         topology = context.ledger.state.topology
         sessions = {member.id: member.session for member in topology.members}
@@ -664,7 +675,7 @@ class Members:
             self.left(session)
 
     def _known_kinds(self) -> tuple[str, ...]:
-        """See `TopologyChanged.kinds`. They are found once for each topology, since every member is told them."""
+        """Return all known agent kinds. Cached per topology, since every member is sent them."""
         state = self._context.ledger.state
         if self._kinds[0] != state.topology.version:
             kinds = set(state.sharded)
@@ -694,7 +705,7 @@ class Members:
 
     @property
     def ready(self) -> bool:
-        """The topology allows an epoch. This is asked after every event, so it must be quick; `not_ready` names the cause."""
+        """Whether the topology allows an epoch. Called after every event, so it is cheap; `not_ready` explains."""
         ledger = self._context.ledger
         return (
             not ledger.participants.topology_is_stale
@@ -714,7 +725,7 @@ class Members:
                 f"{_listed([member.id for member in ledger.participants.lost_members()])} lost: a rollback comes first"
             )
         if ledger.participants.topology_is_stale:
-            joining = [each.id for each in ledger.participants.all() if each.state == JOINING]
+            joining = [record.id for record in ledger.participants.all() if record.state == JOINING]
             return f"a change of topology waits{f': {_listed(joining)} join' if joining else ''}"
         if self._context.leases.all_ready:
             return ""
@@ -723,7 +734,7 @@ class Members:
         return f"topology {ledger.state.topology.version} is not accepted yet by {_listed(names)}"
 
     def next_instant(self, now: Instant) -> Iterator[Instant]:
-        """When something here is due without any event."""
+        """Yield the instants at which this component needs a timer."""
         yield self._context.leases.next_check
         yield from self._prober.next_instant()
         if self._settled_at is not None and not self._context.ledger.epochs.open():
@@ -778,10 +789,12 @@ def _with_catalog(command: RegisterCommand, catalog: str) -> RegisterCommand:
 
 
 def unfit_log(known: ParticipantRecord | None, message: Register) -> UnfitLog | None:
-    """The log of turns that a process has, if its code or its program keeps it from going on there."""
-    log, why = message.resumes, ""
+    """Return the process's turn log with the reason, if its code or configuration is incompatible with that log."""
+    log = message.resumes
+    why = ""
     if message.unfit is not None:
-        log, why = message.unfit.log, message.unfit.why
+        log = message.unfit.log
+        why = message.unfit.why
     elif known is not None and log is not None:
         why = other_program(known, message.agents, message.hosts, message.targets)
     if log is None or not why:
@@ -790,7 +803,7 @@ def unfit_log(known: ParticipantRecord | None, message: Register) -> UnfitLog | 
 
 
 def _short(resumption: Resumption | None) -> Resumption | None:
-    """The resumption, if it fits an entry. With too many streams the participant cannot continue, and a rollback follows."""
+    """Return the resumption if it fits a ledger entry. With too many streams it is dropped, and a rollback follows."""
     if resumption is None or command_bytes(resumption) > COMMAND_BYTES_MAX // 4:
         return None
     return resumption

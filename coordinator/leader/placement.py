@@ -1,14 +1,15 @@
-"""Which participant hosts which agent after a rollback. Pure.
+"""Decides which participant hosts each agent after a rollback. No I/O.
+
+A participant *declares* agents by name in its program, and may *adopt* others' agents of the kinds that it takes.
 
 * An agent stays with the live participant that hosts it.
-* An agent that was given to another host stays with that host, even if the host was lost and comes back. This ends when
-  that host leaves in order.
-* An agent waits for its lost host. After a while, or at an operator's word, it goes to a participant that declares it, or to
-  participants that can take its kind, evenly. So a cluster can come back on other hosts.
-* An agent without any host holds up the rollback, and the message names it: none is ever dropped in silence (D12).
+* An adopted agent stays with its new host, even across that host's crash, until the host shuts down gracefully.
+* An agent waits for its lost host. After a timeout, or on an operator's request, it moves to a participant that
+  declares it, or else to the least loaded one that takes its kind. So a cluster can recover on different hosts.
+* An agent without any host blocks the rollback and is reported. It is never dropped silently.
 
-An agent that the epoch does not hold never holds up a rollback: it begins anew when its host is back. If that host had only
-adopted it, another participant takes it at once, because the host's program would not begin it.
+An agent that is not in the epoch never blocks a rollback: it starts from scratch when its host returns. If that host
+had only adopted it, another participant takes it immediately, because the host's program would not create it.
 """
 
 from __future__ import annotations
@@ -54,16 +55,16 @@ def place(
 
     Args:
         agents: Agent -> participant that had it at the epoch.
-        participants: All that are remembered.
-        given_up: Participant -> True if nobody waits for it any more.
+        participants: All participant records in the ledger.
+        given_up: Participant -> True if the wait for it has ended.
         adopted: Agent -> participant that takes it with the next rollback, whoever hosts it now.
-        last: Agent of the topology -> its host there. A participant that declares the agent, but has given it away, does not
-            take it back while that host is waited for.
+        last: Agent -> its host in the current topology. While that host is awaited, a participant that declares the
+            agent does not take it back.
         new: Agents of `last` that the epoch does not hold.
         anybody: Wait for no participant: any that can take an agent takes it now.
 
     Returns:
-        The same for the same arguments, whatever their order.
+        The placement, which does not depend on the iteration order of the arguments.
     """
     known = {record.id: record for record in sorted(participants, key=lambda record: record.id)}
     live = {name: record for name, record in known.items() if record.live}
@@ -75,29 +76,29 @@ def place(
 
     def any_host(agent: str) -> str | None:
         kind = agent.partition("/")[0]
-        able = [record.id for record in live.values() if kind in record.kinds and not record.stands_in]
-        return declared.get(agent) or min(able, key=lambda name: (load[name], name), default=None)
+        candidates = [record.id for record in live.values() if kind in record.kinds and not record.stands_in]
+        return declared.get(agent) or min(candidates, key=lambda name: (load[name], name), default=None)
 
     def take(agent: str, target: str) -> None:
         load[target] += 1
         adoptions.setdefault(target, []).append(agent)
 
     for agent in sorted(agents.keys() - hosted):
-        before = last.get(agent, agents[agent])
+        last_host = last.get(agent, agents[agent])
         target = declared.get(agent)
         # A host that is back without the agent has let it go to the newcomer that declares it.
-        if agent in last and not (before in live and target is not None and live[target].state == JOINING):
+        if agent in last and not (last_host in live and target is not None and live[target].state == JOINING):
             target = None
-        if target is None and (anybody or given_up.get(before, False)):
+        if target is None and (anybody or given_up.get(last_host, False)):
             target = any_host(agent)
         if target is None:
-            missing.setdefault(before, []).append(agent)
+            missing.setdefault(last_host, []).append(agent)
         else:
             take(agent, target)
     for agent in sorted({*new} - hosted):
         target = declared.get(agent)
         record = known.get(last[agent])
-        # If its last host declares it, the host begins it when it is back. If that host is live without it, this is on purpose.
+        # A last host that declares the agent creates it on its return. A live host lacks it on purpose.
         if target is None and (record is None or not (record.live or agent in record.declared)):
             target = any_host(agent)
         if target is not None:
@@ -109,7 +110,7 @@ def place(
 
 
 def newest_versions(participants: Iterable[ParticipantRecord]) -> dict[str, int]:
-    """See `TopologyChanged.state_versions`."""
+    """Return the highest state version above 1 of each agent kind, among the participants that are staying."""
     newest: dict[str, int] = {}
     for record in participants:
         if record.live and not record.hands_over and not record.stands_in:
@@ -120,7 +121,7 @@ def newest_versions(participants: Iterable[ParticipantRecord]) -> dict[str, int]
 
 
 def missing_in_words(missing: Mapping[str, tuple[str, ...]]) -> str:
-    """Who is waited for, with which agents."""
+    """Describe the agents without a host, grouped by their previous host."""
     parts = []
     for name in sorted(missing)[:SHOWN_MAX]:
         agents = missing[name]
@@ -132,19 +133,23 @@ def missing_in_words(missing: Mapping[str, tuple[str, ...]]) -> str:
 
 
 def standby_in_words(missing: Mapping[str, tuple[str, ...]], live: Iterable[ParticipantRecord]) -> str:
-    """Who declares an agent that waits for its lost host, and how it gets the agent; "" if nobody does."""
+    """Return a hint if a live participant declares an agent that is waiting for its lost host, else ""."""
     agents = {agent for names in missing.values() for agent in names}
     for record in live:
-        if found := agents.intersection(record.declared):
+        if declared := agents.intersection(record.declared):
             how = "after takeover_after, or at once with `cleancut epoch restore latest`"
-            return f"; {record.id} declares {min(found)}, and gets it {how}"
+            return f"; {record.id} declares {min(declared)}, and gets it {how}"
     return ""
 
 
 def renamed_in_words(missing: Mapping[str, tuple[str, ...]], live: Iterable[ParticipantRecord]) -> str:
-    """Who is back without a kind that it had, and that nobody else has, and the way out; "" if nobody is."""
+    """Return a hint if a participant came back without one of its kinds, which suggests a rename, else ""."""
     present = {record.id: record for record in live}
-    known = {name.partition("/")[0] for each in present.values() for name in (*each.kinds, *each.hosts, *each.declared)}
+    known = {
+        name.partition("/")[0]
+        for record in present.values()
+        for name in (*record.kinds, *record.hosts, *record.declared)
+    }
     for name in sorted(missing.keys() & present.keys()):
         for agent in missing[name]:
             if (kind := agent.partition("/")[0]) not in known:

@@ -9,8 +9,8 @@ address of each participant that is not connected:
 
 An address of another network, or one behind a firewall, may always refuse. So a refusal counts at once only if the
 address has accepted a probe of this leader, or belongs to a worker of a database, which others must be able to reach.
-Otherwise it counts when the participant has had the time to find this leader. A wrong verdict costs a needless failover
-and nothing else, because a process that was declared lost is fenced.
+Otherwise it counts once the participant has had time to find this leader. A wrong verdict only costs a needless
+failover, because a process that was declared lost is fenced.
 """
 
 from __future__ import annotations
@@ -43,17 +43,17 @@ class _Target:
     def __init__(self, address: str) -> None:
         self.address = address
         self.answers = False
-        """It has taken a connection of this leader."""
+        """Whether it has ever accepted a probe from this leader."""
         self.under_way = False
         self.pause_ns = PROBE_PAUSE_NS
-        """Before the next attempt."""
+        """The delay before the next probe."""
 
 
 class Prober:
     """The probes of one leader. Part of `Members`.
 
     Args:
-        context: Shared with the other parts.
+        context: State shared by the leader's components.
     """
 
     def __init__(self, context: LeaderContext) -> None:
@@ -68,7 +68,7 @@ class Prober:
         self._number = 0
 
     def clear(self) -> None:
-        """Leadership begins or is over."""
+        """Clear all state, at the start or end of a term."""
         self._targets.clear()
         self._due.clear()
         self._queue.clear()
@@ -86,7 +86,7 @@ class Prober:
             self._schedule(session, now)
 
     def disconnected(self, session: int, now: Instant) -> None:
-        """Its connection has closed."""
+        """Probe a session immediately, because its connection has closed."""
         target = self._targets.get(session)
         if target is not None:
             target.pause_ns = PROBE_PAUSE_NS
@@ -98,7 +98,7 @@ class Prober:
         self._due.pop(session, None)
 
     def keep(self, now: Instant) -> None:
-        """Order the probes that are due."""
+        """Start the probes that are due."""
         due = []
         while self._queue and (self._queue[0][0] <= now or self._is_void(self._queue[0])):
             entry = heappop(self._queue)
@@ -135,7 +135,7 @@ class Prober:
         return lease if event.found == "refuses" and is_conclusive else None
 
     def next_instant(self) -> Iterator[Instant]:
-        """When something here is due without any event."""
+        """Yield the instants at which this component needs a timer."""
         if self._queue:
             yield self._queue[0][0]
 

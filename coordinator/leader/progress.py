@@ -1,8 +1,8 @@
-"""What one leader knows of an open epoch and the ledger does not: progress, the deadline, reports on their way, retries.
+"""The leader's in-memory state of an open epoch: progress, the deadline, buffered reports and retries.
 
-The next leader makes its own notes, because everything that must survive a change of leader is in the ledger. That includes
-the time that is known to have passed (`EpochRecord.elapsed_ns`). So a later leader's deadline is what is left of the first one's,
-but at least `TAKEOVER_NS_MIN`, so that it can finish an epoch that lacks only the leader's own work.
+Everything that must survive a leader change is in the ledger, including the elapsed time (`EpochRecord.elapsed_ns`).
+A new leader gets the remainder of the deadline, but at least `TAKEOVER_NS_MIN`, so that it can finish an epoch that
+lacks only the leader's own work.
 """
 
 from __future__ import annotations
@@ -26,22 +26,22 @@ TAKEOVER_NS_MIN: Final = 1_000_000_000
 
 FIRST_PHASE: Final = "record"
 PARTICIPANT_PHASES: Final = (FIRST_PHASE, "channels", "encode", "upload", "report")
-"""Phases in order. A participant tells the one that it is in."""
+"""The phases that a participant reports, in order."""
 
 
 class ParticipantProgress(msgspec.Struct, kw_only=True):
-    """The last progress that a participant told of an epoch."""
+    """The last progress that a participant reported for an epoch."""
 
     phase: str
     """The phase that it is in: one of `PARTICIPANT_PHASES`."""
     told_at: Instant
-    """When it first told that it is in this phase."""
+    """When it first reported this phase."""
     open_channels: tuple[str, ...] = ()
     """Sources of channels whose marker has not come."""
 
 
 class EpochNotes(msgspec.Struct, kw_only=True):
-    """One leader's notes of an open epoch."""
+    """One leader's unreplicated state of an open epoch."""
 
     epoch: int
     since: Instant
@@ -52,7 +52,7 @@ class EpochNotes(msgspec.Struct, kw_only=True):
     progress: dict[str, ParticipantProgress] = msgspec.field(default_factory=dict)
     reports: Reports = msgspec.field(default_factory=Reports)
     heads: dict[str, bytes] = msgspec.field(default_factory=dict)
-    """`LocalReport.head` by participant. The ledger never gets them."""
+    """Participant -> the snapshot metadata from its report (`LocalReport.head`). Never written to the ledger."""
     phases: dict[str, int] = msgspec.field(default_factory=dict)
     """The leader's own phases -> ns."""
     marked: MarkedChannels | None = None
@@ -64,13 +64,13 @@ class EpochNotes(msgspec.Struct, kw_only=True):
     seal_told: bool = False
     """Members know that it is sealed."""
     storing: bool = False
-    """An order to store the manifest, or to forsake it, is under way."""
+    """A write of the manifest, or of a tombstone in its place, is in progress."""
     stored: bool = False
     refusals: int = 0
     """How often in a row the manifest of a sealed epoch could not be made from the objects in the store."""
     refused_since: Instant | None = None
     forsaking: AbortRecord | None = None
-    """Why a sealed epoch is given up. None: it is not."""
+    """Why the sealed epoch is being abandoned, or None."""
     forsake_request: str = ""
     """The operator's request for that, while the leader still has to answer it; "" otherwise."""
     forsaken: bool = False
@@ -79,14 +79,14 @@ class EpochNotes(msgspec.Struct, kw_only=True):
     """Earliest next attempt at the store; None: at once."""
     retry_ns: int = STORE_RETRY_NS
     trouble: str = ""
-    """The last thing that failed; "" while all goes well."""
+    """The last error; empty if there is none."""
 
     def elapsed_ns(self, now: Instant) -> int:
         """Time since the start, over all leaders. It is at least 1, because 0 would mean unknown."""
         return max(1, self.before_ns + now - self.since)
 
     def may_try(self, now: Instant) -> bool:
-        """The pause after a failure is over."""
+        """Whether the backoff after a failure has ended."""
         return self.retry_at is None or now >= self.retry_at
 
     def failed(self, trouble: str, now: Instant) -> None:
@@ -96,7 +96,7 @@ class EpochNotes(msgspec.Struct, kw_only=True):
         self.retry_ns = min(2 * self.retry_ns, STORE_RETRY_NS_MAX)
 
     def refused(self, participant: str, trouble: str, now: Instant) -> None:
-        """The manifest of a sealed epoch cannot be made. If that does not change after a few attempts, the epoch is forsaken."""
+        """Record a failure to rebuild a sealed epoch's manifest. Repeated failures abandon the epoch."""
         self.failed(trouble, now)
         self.refusals += 1
         if self.refused_since is None:
@@ -114,7 +114,7 @@ class EpochNotes(msgspec.Struct, kw_only=True):
         return tuple(sorted(self.marked.awaited(participant).intersection(sources)))
 
     def told(self, participant: str, phase: str, open_channels: tuple[str, ...], now: Instant) -> None:
-        """A participant told its phase. An earlier one is ignored, because messages of two connections may cross."""
+        """Record a participant's phase. Earlier phases are ignored, since two connections may reorder messages."""
         if phase not in PARTICIPANT_PHASES:
             return
         old = self.progress.get(participant)
@@ -128,7 +128,7 @@ class EpochNotes(msgspec.Struct, kw_only=True):
 
 
 def begin_notes(record: EpochRecord, now: Instant) -> EpochNotes:
-    """First notes of an open epoch, whether this leader started it or took it over."""
+    """Create the state for an open epoch, whether this leader started it or took it over."""
     left_ns = max(record.deadline_ns - record.elapsed_ns, min(record.deadline_ns, TAKEOVER_NS_MIN))
     return EpochNotes(
         epoch=record.epoch,

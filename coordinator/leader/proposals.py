@@ -1,15 +1,14 @@
-"""The leader's commands on their way through the log.
+"""Tracks the commands that the leader has proposed and the ledger has not yet applied.
 
-Each proposal has an id (client, number), which it keeps over all attempts, and a *slot*, which says what it is about. A slot
-holds one proposal at a time. Whatever arrives meanwhile is gathered for the next one. If an attempt was refused, or its outcome
-is unknown, it is made again after `PROPOSAL_RETRY_NS` with the same id. The ledger applies an id once, so nothing is lost or
-done twice.
+Each proposal has an id (client, number) and a *slot*, a key for its subject. A slot holds one proposal at a time, and
+callers batch whatever arrives meanwhile. An attempt that is refused, or whose outcome is unknown, is retried with the
+same id after `PROPOSAL_RETRY_NS`. The ledger applies each id once, so nothing is lost or duplicated.
 
-The ledger remembers a limited number of results, and refuses all ids before them. So a proposal waits while it is that far
-ahead of the oldest one without a result.
+The ledger remembers a limited window of results, and rejects older ids. A proposal therefore waits while it is a full
+window ahead of the oldest pending one.
 
-When leadership is lost all proposals are dropped. One that was on its way may still be applied, but only before the
-next leader's `LeadCommand`. After that the ledger refuses its term.
+Losing leadership drops all proposals. One that is in flight may still be applied, but only before the next leader's
+`LeadCommand`. After that the ledger rejects its term.
 """
 
 from __future__ import annotations
@@ -31,11 +30,11 @@ if TYPE_CHECKING:
     from coordinator.ledger import CommandId
 
 Slot: TypeAlias = tuple[str, ...]
-"""The kind, followed by whatever tells apart proposals of this kind that may be on their way together."""
+"""The command kind, followed by whatever distinguishes concurrent proposals of that kind."""
 
 
 class Proposal(msgspec.Struct, kw_only=True):
-    """One command on its way."""
+    """One pending command."""
 
     slot: Slot
     command: Command
@@ -43,13 +42,13 @@ class Proposal(msgspec.Struct, kw_only=True):
     """The request to answer with the result; "" if there is none."""
     spacing: Spacing | None = None
     again: EpochTriggered | RestoreRequested | None = None
-    """That request, if it is to be taken anew when another entry overtakes the command."""
+    """The request to evaluate again if another entry overtakes the command."""
     retry_at: Instant | None = None
     """None while an attempt is under way."""
 
 
 class Proposals:
-    """All of one leader's commands that are on their way."""
+    """One leader's pending commands."""
 
     def __init__(self, client: str) -> None:
         self._client = client
@@ -62,11 +61,11 @@ class Proposals:
 
     @property
     def full(self) -> bool:
-        """Too many are on their way. The kinds that come in masses have to wait; the others are few."""
+        """Whether too many are pending. Only high-volume command kinds check this."""
         return len(self._by_number) >= PROPOSALS_IN_FLIGHT_MAX
 
     def busy(self, *slot: str) -> bool:
-        """A proposal of this slot is on its way."""
+        """Whether a proposal is pending in this slot."""
         return slot in self._slots
 
     def put(
@@ -79,11 +78,11 @@ class Proposals:
         spacing: Spacing | None = None,
         again: EpochTriggered | RestoreRequested | None = None,
     ) -> list[Propose]:
-        """Fill in the command's head, and propose it unless it has to wait. Its slot must be free."""
+        """Assign the command's id and term, and propose it unless it has to wait. Its slot must be free."""
         assert slot not in self._slots, slot
         self._number += 1
         oldest = next(iter(self._by_number), self._number)  # numbers grow, so the first entry is the oldest
-        # Nobody needs the results of commands before the oldest one that is on its way.
+        # `done` lets the ledger drop the results that precede the oldest pending command.
         command = msgspec.structs.replace(command, id=(self._client, self._number), done=oldest - 1, term=term)
         self._by_number[self._number] = Proposal(
             slot=slot, command=command, request=request, spacing=spacing, again=again
@@ -96,10 +95,10 @@ class Proposals:
 
     def _in_window(self) -> Iterator[Proposal]:
         end = next(iter(self._by_number)) + LEDGER_RESULTS_REMEMBERED_MAX
-        return takewhile(lambda each: each.command.id[1] < end, self._by_number.values())
+        return takewhile(lambda proposal: proposal.command.id[1] < end, self._by_number.values())
 
     def applied(self, id_: CommandId) -> Proposal | None:
-        """The proposal with this id, which now has its result. None: it is another client's, or had its result before."""
+        """Remove and return the proposal with this id. None if it is another client's, or a duplicate."""
         if id_[0] != self._client:
             return None
         proposal = self._by_number.pop(id_[1], None)
@@ -117,7 +116,7 @@ class Proposals:
         """The attempts that are due."""
         if not self._by_number:
             return []  # the usual case, and this is asked at each event
-        due = [each for each in self._in_window() if each.retry_at is not None and each.retry_at <= now]
+        due = [proposal for proposal in self._in_window() if proposal.retry_at is not None and proposal.retry_at <= now]
         for proposal in due:
             proposal.retry_at = None
         return [Propose(command=proposal.command, spacing=proposal.spacing) for proposal in due]
@@ -126,11 +125,11 @@ class Proposals:
         """When `retries` will have something."""
         if not self._by_number:
             return None
-        return min((each.retry_at for each in self._in_window() if each.retry_at is not None), default=None)
+        return min((proposal.retry_at for proposal in self._in_window() if proposal.retry_at is not None), default=None)
 
     def clear(self) -> list[str]:
         """Drop all; returns the requests that get no result."""
-        requests = [each.request for each in self._by_number.values() if each.request]
+        requests = [proposal.request for proposal in self._by_number.values() if proposal.request]
         self._by_number.clear()
         self._slots.clear()
         return requests

@@ -1,15 +1,15 @@
-"""Reports on their way from the leader into the ledger.
+"""Buffers the members' reports (that their local snapshots are durable) until they are written to the ledger.
 
-Each entry costs a wait for the disks of a quorum. So reports wait at the leader, which checks the cut as soon as it has all of
-them. The seal then carries them, and a small epoch has three entries: start, seal, commit.
+Every ledger entry waits for a quorum's disks. So the leader buffers reports, validates the cut once it has them all,
+and includes them in the seal entry. A small epoch then needs only three entries: start, seal and commit.
 
 Reports get an entry of their own
 
-* after `REPORT_WAIT_NS`, so that all coordinators show whom a slow epoch waits for;
+* after `REPORT_WAIT_NS`, so that all coordinators can show whom a slow epoch is waiting for;
 * when they fill an entry;
-* ahead of an entry that may abort their epoch, so that its record says who had reported.
+* before an entry that may abort their epoch, so that its record shows who had reported.
 
-Reports that wait are lost with their leader. The next one orders these members again, and they repeat their reports.
+Buffered reports are lost with their leader. The next one resends `StartEpoch`, and those members report again.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class Reports:
         return Instant(since + REPORT_WAIT_NS)
 
     def take(self, report: Report, now: Instant) -> bool:
-        """Keep a report that the ledger lacks. False: its member has reported another snapshot, which counts."""
+        """Buffer a report. Return False if the member has already reported a different snapshot, which wins."""
         name = report.participant
         if name not in self._taken:
             self._taken[name] = report
@@ -82,12 +82,15 @@ class Reports:
         return tuple(batch)
 
     def for_seal(self, record: EpochRecord) -> tuple[Report, ...] | None:
-        """All that the ledger lacks, since a batch on its way may come after the seal. None: they do not fit one entry."""
+        """Return all reports that the ledger lacks, or None if they exceed one entry.
+
+        This includes batches in flight, since they may be applied after the seal.
+        """
         reports = self._lacking(record)
-        return reports if sum(self._sizes[each.participant] for each in reports) <= _BATCH_BYTES else None
+        return reports if sum(self._sizes[report.participant] for report in reports) <= _BATCH_BYTES else None
 
     def added_to(self, record: EpochRecord) -> EpochRecord:
-        """The record as it will be when the ledger has these reports. The ledger's own stays as it is."""
+        """Return the record with the buffered reports applied, without modifying the original."""
         if record.state != STARTED or not (reports := self._lacking(record)):
             return record
         record = copy.copy(record)

@@ -1,7 +1,7 @@
-"""Which epoch a rollback goes to: the wanted one, or the newest good one before it.
+"""Chooses the target of a rollback: the requested epoch, or the newest intact one before it.
 
-An epoch is damaged if its manifest cannot be read, or if a participant cannot decode its part. To go back further gives up
-committed work, so the policy may forbid that it happens by itself (`fallback`).
+An epoch is damaged if its manifest is unreadable or a participant cannot decode its snapshot. Falling back further
+discards committed work, so the policy can forbid doing so automatically (`fallback`).
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ if TYPE_CHECKING:
     from protocol.shards import Shards
 
 CAUSE_CHARS: Final = 200
-"""Length to which a cause is cut if it is quoted in another one."""
+"""The length to which a cause is truncated when it is quoted in another one."""
 
 
 class RestorePoints:
     """What one leader knows of the committed epochs.
 
     Attributes:
-        trouble: Why the manifest that was asked for has not been read yet, in words; "" if nothing is wrong.
+        trouble: The last transient error from reading a manifest, or "".
     """
 
     def __init__(self, context: LeaderContext) -> None:
@@ -37,7 +37,7 @@ class RestorePoints:
         self.forget()
 
     def forget(self) -> None:
-        """Leadership begins or is over."""
+        """Clear all state, at the start or end of a term."""
         self.trouble = ""
         self._contents: dict[int, Mapping[str, str]] = {}
         """Epoch -> agent -> participant, of manifests that were read."""
@@ -55,19 +55,19 @@ class RestorePoints:
         return self._reading.at
 
     def asked(self) -> None:
-        """An operator asks for a rollback. The named epoch is tried once more, even if it could not be restored before."""
+        """Allow one more attempt at the epoch that an operator requests, even if it failed before."""
         self._tried = False
 
     def spoil(self, epoch: int, cause: str) -> None:
-        """This epoch cannot be restored."""
+        """Mark an epoch as damaged, along with the epochs that share the damage."""
         if epoch in self._spoilt:
             return
         self._spoilt[epoch] = cause
-        if (sound := way_back(cause)) is not None:
+        if (last_intact := way_back(cause)) is not None:
             for number in self._context.ledger.state.epochs:
-                if sound < number < epoch:
+                if last_intact < number < epoch:
                     self._spoilt.setdefault(number, cause)
-        # Epochs between which nothing changed share all but their manifests. To try each would use up the rollbacks.
+        # Epochs with no changes between them share their packs. Trying each would exhaust the rollback limit.
         if (parts := self._snapshots(epoch)) and "packs/" in cause:
             for number in self._context.ledger.state.epochs:
                 if self._snapshots(number) == parts:
@@ -78,7 +78,7 @@ class RestorePoints:
         return set() if record is None else {member.snapshot for member in record.members.values()}
 
     def choose(self, request: RestoreRequested | None) -> int | str:
-        """The epoch to go to, or a sentence that says why there is none."""
+        """Return the target epoch, or an error message if there is none."""
         ledger = self._context.ledger
         for record in ledger.state.rollbacks.values():
             if record.why == "corrupt" and record.epoch:
@@ -89,8 +89,8 @@ class RestorePoints:
             return wanted
         if named is not None:
             return f"epoch {wanted} cannot be restored: {self._spoilt[wanted]}"
-        # Only epochs that the running incarnation comes from count, so that what an operator has given up stays given up. The
-        # start does not count, because to go there gives up everything that was ever released.
+        # Only ancestors of the current incarnation qualify, so that work an operator has discarded stays discarded.
+        # The initial state does not qualify, because it would undo everything that was ever released.
         older = [
             number
             for number in sorted(ledger.state.epochs, reverse=True)
@@ -100,25 +100,26 @@ class RestorePoints:
             and ledger.lineage.descends_from(number)
         ]
         if not older:
-            way_out = "if the store was lost or put back from a copy, see `cleancut recover --help`"
-            return f"no committed epoch can be read; epoch {wanted}: {self._spoilt[wanted]}; {way_out}"
+            hint = "if the store was lost or restored from a backup, see `cleancut recover --help`"
+            return f"no committed epoch can be read; epoch {wanted}: {self._spoilt[wanted]}; {hint}"
         if ledger.policy.fallback == "refuse":
             return (
-                f"epoch {wanted} cannot be restored, and the policy refuses to go back to {older[0]} by itself (fallback): "
-                f"{self._spoilt[wanted]}"
+                f"epoch {wanted} cannot be restored, and the policy refuses to go back to {older[0]} "
+                f"automatically (fallback): {self._spoilt[wanted]}"
             )
         return older[0]
 
     def further_back(self, epoch: int, wanted: int) -> str:
-        """How much older this epoch is than the wanted one, and why it is taken; "" if the wanted one is not damaged."""
+        """Describe the fallback from the damaged epoch `wanted` to `epoch`, or return "" if there is none."""
         if wanted not in self._spoilt or epoch == wanted:
             return ""
         epochs = self._context.ledger.state.epochs
-        taken, instead = epochs.get(wanted), epochs.get(epoch)
+        damaged = epochs.get(wanted)
+        fallback = epochs.get(epoch)
         span = ""
-        if taken is not None and instead is not None:
-            between = sum(epoch < each.epoch <= wanted and each.state == COMMITTED for each in epochs.values())
-            seconds = max(0, taken.started_at - instead.started_at) / 1e9
+        if damaged is not None and fallback is not None:
+            between = sum(epoch < record.epoch <= wanted and record.state == COMMITTED for record in epochs.values())
+            seconds = max(0, damaged.started_at - fallback.started_at) / 1e9
             span = (
                 f", {between} epochs and {seconds:.0f} s further back"
                 if between > 1

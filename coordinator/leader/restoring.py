@@ -1,10 +1,10 @@
-"""The work on a rollback that has begun: fences, restore orders, and the members' answers.
+"""Executes a rollback that the ledger has started: raises the fences, then has every member restore its snapshot.
 
 ==========  ====================================================================================================
-ledger      what is missing
+state       next actions
 ==========  ====================================================================================================
-fencing     each store and sink is told, again and again, until it has acknowledged
-restoring   a restore order for each member that has not restored its part; acknowledgements into the ledger
+fencing     Send the new incarnation to each store and sink until it acknowledges, and so rejects older writers.
+restoring   Send `Restore` to each member that has not finished, and record the acknowledgements in the ledger.
 ==========  ====================================================================================================
 """
 
@@ -42,7 +42,7 @@ class Restoring:
     """Carries out the newest rollback of the ledger.
 
     Args:
-        context: Shared with the other parts.
+        context: State shared by the leader's components.
         points: Keeps which epochs are damaged.
     """
 
@@ -52,11 +52,11 @@ class Restoring:
         self.forget()
 
     def forget(self) -> None:
-        """Leadership begins or is over."""
+        """Clear all state, at the start or end of a term."""
         self.waiting = ""
-        """What the rollback waits for, in words; "" if only for its members."""
+        """The fence error that is blocking the rollback; empty if there is none."""
         self._ordered = 0
-        """Incarnation whose restore orders this leader has sent."""
+        """The incarnation for which this leader has sent `Restore` commands."""
         self._ordered_at = Instant(0)
         self._raising: dict[str, Retry] = {}
         self._restored: dict[str, RestoredNote] = {}
@@ -77,7 +77,7 @@ class Restoring:
         """The ledger has begun the rollback that this leader proposed."""
         self._begun_at = now
 
-    # --- messages of participants -------------------------------------------------------------------------------------
+    # --- messages from participants -----------------------------------------------------------------------------------
 
     def restored(self, lease: Lease, message: Restored) -> None:
         """A participant has restored its part. That goes into the ledger with the next batch."""
@@ -94,15 +94,15 @@ class Restoring:
             took_ns=message.took_ns,
         )
         try:
-            # The ledger refuses a batch as a whole, so one bad note would cost the others theirs.
+            # The ledger rejects a batch as a whole, so one invalid acknowledgement would lose the others too.
             msgspec.convert(msgspec.to_builtins(note), RestoredNote)
         except (msgspec.ValidationError, OverflowError) as error:
-            self._failed[lease.participant] = (lease.session, "unfit", f"its acknowledgement is none: {error}")
+            self._failed[lease.participant] = (lease.session, "unfit", f"its acknowledgement is invalid: {error}")
             return
         self._restored[lease.participant] = note
 
     def failed(self, lease: Lease, message: RestoreFailed) -> None:
-        """A participant cannot restore its part, so this incarnation never runs (I28)."""
+        """Record that a participant cannot restore its snapshot. This incarnation then never runs (invariant I28)."""
         record = self._context.ledger.state.rollback
         if record is None or message.incarnation != record.incarnation or not record.running:
             return
@@ -111,14 +111,14 @@ class Restoring:
             self._failed[lease.participant] = (lease.session, message.kind, message.cause)
 
     def busy(self, lease: Lease, now: Instant) -> None:
-        """A handler or a migration holds a participant's event loop. If its part is missing, the deadline begins anew."""
+        """Restart the deadline if a handler or migration blocks the event loop of a member that is still restoring."""
         record = self._context.ledger.state.rollback
         member = None if record is None else record.members.get(lease.participant)
         if member is not None and not member.restored:
             self._ordered_at = now
 
     def brief(self, session: int, now: Instant) -> None:
-        """A session has just registered. If it has not restored its part, it gets the order."""
+        """Resend `Restore` to a newly registered session that has not finished restoring."""
         record = self._context.ledger.state.rollback
         if record is None or record.state != RESTORING:
             return
@@ -126,7 +126,7 @@ class Restoring:
             if member.session == session and not member.restored:
                 self._order(name, session, record, now)
 
-    # --- answers of the driver ----------------------------------------------------------------------------------------
+    # --- results from the driver --------------------------------------------------------------------------------------
 
     def fence_raised(self, event: FenceRaised, now: Instant) -> None:
         """A store or sink has acknowledged the incarnation."""
@@ -150,16 +150,16 @@ class Restoring:
         )
 
     def fence_failed(self, event: FenceFailed, now: Instant) -> None:
-        """It has not: try again for as long as it takes. No restore order leaves before that."""
+        """Retry a fence indefinitely. No `Restore` is sent until all fences are raised."""
         retry = self._raising.get(event.fence)
         if retry is not None and event.incarnation == self._context.ledger.state.incarnation:
             retry.failed(now)
             self.waiting = f"{event.fence} has not acknowledged incarnation {event.incarnation}: {event.cause}"
 
-    # --- the level ----------------------------------------------------------------------------------------------------
+    # --- reconciliation -----------------------------------------------------------------------------------------------
 
     def keep(self, now: Instant) -> None:
-        """Do what is missing."""
+        """Advance the running rollback, if any."""
         state = self._context.ledger.state
         if self._seen != state.incarnation:
             self._seen = state.incarnation
@@ -192,7 +192,7 @@ class Restoring:
         if now >= self._ordered_at + RESTORE_DEADLINE_NS and not self._failed:
             missing = next((name for name, member in sorted(record.members.items()) if not member.restored), "")
             if missing:
-                cause = f"it has not taken its part within {RESTORE_DEADLINE_NS // 1_000_000_000} s"
+                cause = f"it did not restore its snapshot within {RESTORE_DEADLINE_NS // 1_000_000_000} s"
                 self._failed[missing] = (record.members[missing].session, "store", cause)
 
     def _order(self, name: str, session: int, record: RollbackRecord, now: Instant) -> None:
@@ -215,9 +215,9 @@ class Restoring:
                 returns=bool(state.participants[name].before),
                 suspended=state.suspended,
                 stays=tuple(
-                    each
-                    for each in state.shard_stays
-                    if each.epoch >= record.epoch and each.shards & state.participants[name].shards
+                    stay
+                    for stay in state.shard_stays
+                    if stay.epoch >= record.epoch and stay.shards & state.participants[name].shards
                 ),
                 ages=self._ages(record.epoch),
                 note=self._context.in_database or UNSET,
@@ -225,6 +225,7 @@ class Restoring:
         )
 
     def _ages(self, epoch: int) -> dict[int, int]:
+        """Return how much older than `epoch` each earlier epoch that suspended agents is, in nanoseconds."""
         since = self._context.ages.since
         began = since.get(epoch_started(epoch))
         return {
@@ -281,7 +282,7 @@ class Restoring:
         )
 
     def next_instant(self) -> Iterator[Instant]:
-        """When something here is due without any event."""
+        """Yield the instants at which this component needs a timer."""
         for retry in self._raising.values():
             yield retry.at
         if self._ordered == self._context.ledger.state.incarnation:

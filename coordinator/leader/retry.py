@@ -1,4 +1,4 @@
-"""When something that failed is tried again."""
+"""Exponential backoff for the leader's store operations."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from protocol.limits import STORE_RETRY_NS, STORE_RETRY_NS_MAX
 
 
 class Retry:
-    """One thing that is tried until it is done, with growing pauses.
+    """The retry state of one operation.
 
     Attributes:
-        under_way: A try has begun and not ended.
-        at: When the next one may begin.
+        under_way: Whether an attempt is in progress.
+        at: The earliest instant for the next attempt.
     """
 
     __slots__ = ("_pause_ns", "at", "under_way")
@@ -22,7 +22,7 @@ class Retry:
         self._pause_ns = STORE_RETRY_NS
 
     def failed(self, now: Instant) -> None:
-        """The try has ended without success."""
+        """Schedule the next attempt, and double the delay."""
         self.under_way = False
         self.at = Instant(now + self._pause_ns)
         self._pause_ns = min(2 * self._pause_ns, STORE_RETRY_NS_MAX)

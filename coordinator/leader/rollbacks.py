@@ -1,20 +1,20 @@
-"""The leader's work on rollbacks: it sees that one is needed, chooses the epoch, places the agents, and proposes the rollback.
+"""Prepares rollbacks: detects that one is needed, chooses the epoch, places the agents, and proposes it.
 
-As in `coordinator.leader.epochs`, `keep` compares the ledger with this leader's notes after each event, and does what is
-missing. So a leader that takes over in the middle of a restore runs the same code.
+After every event, `keep` compares the ledger with this leader's state and takes the next action. A leader that takes
+over in the middle of a restore therefore runs the same code.
 
-A rollback is needed if a member is lost, a rollback has failed, or an operator asks for one. A participant that lives
-may be taken for lost. It is then a zombie of the old incarnation, and what it does has no effect (P6). The steps are:
+A rollback is needed if a member is lost, a rollback has failed, or an operator requests one. A live participant may
+be declared lost by mistake. It is then a fenced zombie of the old incarnation. The steps are:
 
-1. Read the manifest of the epoch to go to (`coordinator.leader.restore_points`).
-2. Wait for agents without a host, or let others adopt them (`coordinator.leader.placement`).
-3. Propose the rollback. Once it has begun, `coordinator.leader.restoring` carries it out.
-4. When it is done, send the topology of the new incarnation. That is the order to begin (`coordinator.leader.members`).
+1. Read the target epoch's manifest (`coordinator.leader.restore_points`).
+2. Wait for the hosts of orphaned agents, or let others adopt them (`coordinator.leader.placement`).
+3. Propose the rollback. Once it has started, `coordinator.leader.restoring` executes it.
+4. Send the new incarnation's topology, which is the signal to resume (`coordinator.leader.members`).
 
-A log of turns that is whole is never given up because the code at hand does not fit it. Then only an operator's request counts.
+An intact turn log is never discarded because the available code is incompatible, unless an operator requests it.
 
-Until all agents have a host, the others go on in the old incarnation. What they do then is given up. In return, one rollback is
-enough for a whole cluster that comes back piece by piece.
+Until every agent has a host, the survivors keep running in the old incarnation, and that work is discarded. In return,
+one rollback is enough for a cluster that restarts piece by piece.
 """
 
 from __future__ import annotations
@@ -57,17 +57,17 @@ _BATCH_BYTES = COMMAND_BYTES_MAX - 1024
 
 
 class Rollbacks:
-    """Rollbacks of one leader. Part of `Leader`; acts only while it leads.
+    """Rollbacks of one leader. Part of `Leader`; active only while it leads.
 
     Args:
-        context: Shared with the other parts.
+        context: State shared by the leader's components.
         fences: Names of the stores and sinks that must acknowledge each incarnation.
-        stand_ins: Knows for which lost participants another host may still go on.
+        stand_ins: Knows which lost participants another host may still recover from their logs.
 
     Attributes:
         points: The epochs that a rollback can go to.
         restoring: The rollback that has begun.
-        waiting: What the next rollback waits for, in words; "" if none is needed, or it waits for nothing.
+        waiting: A description of what is blocking the next rollback, or "".
     """
 
     def __init__(self, context: LeaderContext, fences: tuple[str, ...], stand_ins: StandIns) -> None:
@@ -96,20 +96,22 @@ class Rollbacks:
 
     @property
     def asked_for(self) -> int | None:
-        """The epoch to which an operator wants to go, while that rollback is prepared."""
+        """The target epoch of an operator's pending request, if any."""
         return None if self._request is None else self._request.epoch
 
     # --- leadership ---------------------------------------------------------------------------------------------------
 
     def begin(self, now: Instant) -> None:
-        """This leader's own entry is applied."""
+        """Reset for a new term, once this leader's `LeadCommand` is applied."""
         self._forget()
         self.restoring.begin(now)
 
     def end(self) -> None:
-        """Leadership is over."""
+        """Drop pending work after losing leadership."""
         if self._request is not None:
-            self._context.refuse(self._request.request, "unknown-outcome", "leadership was lost on the way")
+            self._context.refuse(
+                self._request.request, "unknown-outcome", "leadership was lost before the outcome was known"
+            )
             self._request = None
         self._forget()
 
@@ -122,7 +124,7 @@ class Rollbacks:
         if self._request is not None or (proposed and not self._automatic):
             context.refuse(event.request, "busy", "another rollback is being prepared")
         elif proposed:
-            self._request = event  # `answered` looks at it: the leader's own rollback may be the one that it wants
+            self._request = event  # `answered` rechecks it, since the automatic rollback may satisfy it
         elif gone := self._not_kept(event.epoch):
             context.refuse(event.request, *gone)
         elif (running := self._ledger.state.rollback) is not None and self._is_under_way(running, event):
@@ -137,7 +139,7 @@ class Rollbacks:
             self.points.asked()
 
     def _not_kept(self, epoch: int | None) -> tuple[str, str] | None:
-        """Code and sentence, if a request names an epoch that nothing can go back to."""
+        """Return an error code and message if the epoch is not available for a restore."""
         if not epoch:
             return None
         record = self._ledger.epochs.get(epoch)
@@ -154,7 +156,8 @@ class Rollbacks:
         else:
             # For a rollback to the start, the record holds all renames that were ever carried out, and not only those
             # of its request. So compare the request with what this rollback did to the names before it.
-            called, before = self._ledger.lineage.ancestry.called, record.incarnation - 1
+            called = self._ledger.lineage.ancestry.called
+            before = record.incarnation - 1
             same_names = all(old != new and called(old, before) == new for old, new in event.renames)
         if self._ledger.participants.lost_members():
             return False  # the running rollback cannot be done any more, so this request needs another one
@@ -168,16 +171,16 @@ class Rollbacks:
         for agent, name in moves:
             target = self._ledger.state.participants.get(name)
             if target is None or not target.live:
-                return f"{name} is not there"
+                return f"{name} is not a live participant"
             if agent in placed_shards(self._ledger.state):
-                return f"{agent} is an agent on demand: it moves only with its shard, when hosts join or leave"
+                return f"{agent} is an on-demand agent: it moves only with its shard, when hosts join or leave"
             if self._ledger.participants.host_of(agent) is None:
                 return f"nobody hosts {agent}"
             if agent.partition("/")[0] not in target.kinds and agent not in target.declared:
                 return f"{name} does not take agents of kind {agent.partition('/')[0]}"
         return ""
 
-    # --- answers of the driver ----------------------------------------------------------------------------------------
+    # --- results from the driver --------------------------------------------------------------------------------------
 
     def answered(self, slot: str, result: Mapping[str, object], now: Instant) -> None:
         """A `RollbackCommand` has its result. If the ledger refused it, `keep` prepares another one."""
@@ -185,26 +188,27 @@ class Rollbacks:
             self._need_since = None
             self._gone_since.clear()
             self.restoring.begun(now)
-        request, self._request = self._request, None
+        request = self._request
+        self._request = None
         if request is not None:
             self.requested(request)
 
-    # --- the level ----------------------------------------------------------------------------------------------------
+    # --- reconciliation -----------------------------------------------------------------------------------------------
 
     def keep(self, now: Instant) -> None:
-        """Do what is missing."""
+        """Advance the running rollback, and prepare a new one if needed."""
         self.restoring.keep(now)
         cause = self._need()
         if not cause:
             self._need_since = None
-            self._gone_since.clear()  # whoever has continued from its log is waited for anew after its next loss
+            self._gone_since.clear()  # a participant that resumed from its log gets a full wait after its next crash
             self.waiting = ""
             return
         if self._need_since is None:
             self._need_since = now
         self._prepare(cause, now)
 
-    # --- the need -----------------------------------------------------------------------------------------------------
+    # --- preparation --------------------------------------------------------------------------------------------------
 
     def _need(self) -> str:
         """Why a rollback is needed now; "" if none is."""
@@ -234,7 +238,7 @@ class Rollbacks:
         return ""
 
     def state(self) -> tuple[str, str]:
-        """State of recovery and its reason, for people: ``running``, ``waiting``, ``restoring``, ``failed`` or ``stopped``."""
+        """Return the state (``running``, ``waiting``, ``restoring``, ``failed`` or ``stopped``) and its reason."""
         ledger = self._ledger
         record = ledger.state.rollback
         if ledger.state.stopped:
@@ -252,11 +256,12 @@ class Rollbacks:
 
     def _prepare(self, cause: str, now: Instant) -> None:
         """Read the manifest, place the agents, propose the rollback: as many of these steps as are possible now."""
-        context, ledger = self._context, self._ledger
-        if context.proposals.busy("rollback") or any(each.state == SEALED for each in ledger.epochs.open()):
-            return
+        context = self._context
+        ledger = self._ledger
+        if context.proposals.busy("rollback") or any(record.state == SEALED for record in ledger.epochs.open()):
+            return  # a sealed epoch cannot be aborted, and may become the target
         if gone := self._not_kept(self.asked_for):
-            self._give_up(*gone)  # retention was faster
+            self._give_up(*gone)  # the epoch was retired after the request arrived
             return
         if self._request is None and now < crash_loops.rollback_not_before(self._context):
             self.waiting = "a pause after the last rollbacks"
@@ -274,7 +279,7 @@ class Rollbacks:
             self.waiting = epoch
             self._give_up("corrupt", epoch)
             return
-        last = {agent: member.id for member in ledger.state.topology.members for agent in member.agents}
+        last_hosts = {agent: member.id for member in ledger.state.topology.members for agent in member.agents}
         agents: Mapping[str, str]
         if epoch:
             known = self.points.agents_of(epoch, now)
@@ -283,13 +288,15 @@ class Rollbacks:
                 return
             agents = known
         else:
-            agents = last
+            agents = last_hosts
+        # Apply renames, and work out which agents need a host. `new` holds those that the epoch does not contain.
         names = self._names(epoch, agents)
         if names is None:
             return
-        new = last.keys() - self._held(epoch, agents, names) if epoch else frozenset[str]()
+        new = last_hosts.keys() - self._held(epoch, agents, names) if epoch else frozenset[str]()
         agents, undone = self._with_suspended(epoch, agents, renames=bool(names))
-        new, last = {*new, *undone}, {**last, **undone}
+        new = {*new, *undone}
+        last_hosts = {**last_hosts, **undone}
         agents = {names.get(agent, agent): name for agent, name in agents.items()}
         dropped = self._dropped(epoch, agents)
         agents = {agent: name for agent, name in agents.items() if agent not in dropped}
@@ -301,7 +308,7 @@ class Rollbacks:
             ledger.participants.all(),
             given_up,
             adopted=adopted,
-            last=last,
+            last=last_hosts,
             new=new - agents.keys(),
             anybody=self._request is not None,
         )
@@ -316,16 +323,15 @@ class Rollbacks:
             dropped = tuple(sorted({*dropped, *(agent for names in placement.missing.values() for agent in names)}))
             placement = placement._replace(missing={})
             if len(dropped) > DROPPED_MAX:
-                self._give_up("not-placed", f"{len(dropped)} agents would be given up; at most {DROPPED_MAX} can be")
+                self._give_up("not-placed", f"{len(dropped)} agents would be given up; the limit is {DROPPED_MAX}")
                 return
         renames = tuple(sorted((names if epoch else self._since_the_start(names)).items()))
-        if (
-            self._request is not None
-            and (size := command_bytes((renames, dropped, *(self._request.leave_out or ())))) > RESTORE_NAMES_BYTES_MAX
-        ):
-            why = f"the ids to rename or give up take {size} bytes, and {RESTORE_NAMES_BYTES_MAX} fit one restore"
-            self._give_up("bad-map", f"{why}: do it in parts, with an epoch between them")
-            return
+        if self._request is not None:
+            size = command_bytes((renames, dropped, *(self._request.leave_out or ())))
+            if size > RESTORE_NAMES_BYTES_MAX:
+                why = f"the ids to rename or give up take {size} bytes, over the limit of {RESTORE_NAMES_BYTES_MAX}"
+                self._give_up("bad-map", f"{why}: do it in parts, with an epoch between them")
+                return
         if self._request is not None and self._request.deferred:
             self._propose(epoch, cause, now, renames=renames, dropped=dropped)
             return
@@ -339,12 +345,13 @@ class Rollbacks:
         present = frozenset(record.id for record in live)
         absent = sorted(name for name in moves.values() if name not in present)
         if absent:
-            self._give_up("not-placed", f"{absent[0]} is not there any more")
+            self._give_up("not-placed", f"{absent[0]} is no longer a live participant")
             return
         moves = {
             agent: to for agent, to in moves.items() if (adopted.get(agent) or ledger.participants.host_of(agent)) != to
         }
         if placement.adoptions or moves:
+            # Adoptions must be in the ledger first. A later pass then proposes the rollback that applies them.
             self._adopt({**placement.adoptions, **_by_target(moves)}, move=bool(moves))
             return
         self.waiting = ""
@@ -352,7 +359,8 @@ class Rollbacks:
 
     def _kinds_without_host(self, epoch: int, given_up: Mapping[str, bool], *, renames: bool) -> list[tuple[str, str]]:
         """Last host and kind of shards that cannot be placed yet. The ledger places all others by itself."""
-        ledger, request = self._ledger, self._request
+        ledger = self._ledger
+        request = self._request
         live = {record.id: record for record in ledger.participants.all() if record.live}
         hosted = {kind for record in live.values() for kind in record.hosts}
         present = [(member.id, member.shards) for member in ledger.state.topology.members if member.shards]
@@ -360,11 +368,11 @@ class Rollbacks:
         everybody = renames or (request is not None and request.allow_unclaimed)
         seen = Shards.union(part.shards for part in (() if everybody else ledger.handovers.surviving(epoch)))
         suspended = ((part.participant, part.shards) for part in ledger.state.suspended)
-        found = set()
+        unplaced = set()
         for name, shards in (*present, *suspended, *self.points.shards.get(epoch, ())):
-            found |= {(name, kind) for kind in (shards - seen).kinds if kind not in hosted or name in awaited}
+            unplaced |= {(name, kind) for kind in (shards - seen).kinds if kind not in hosted or name in awaited}
             seen |= shards
-        return sorted(found)
+        return sorted(unplaced)
 
     def _is_given_up(self, kind: str, epoch: int) -> bool:
         """Whether an operator has given up the agents of this kind since the epoch, and nobody has hosted it again."""
@@ -375,16 +383,18 @@ class Rollbacks:
     def _with_suspended(
         self, epoch: int, agents: Mapping[str, str], *, renames: bool
     ) -> tuple[Mapping[str, str], dict[str, str]]:
-        """The agents of an epoch that need a host, and suspended ones that it does not hold, each with its last host."""
+        """Return the epoch's agents that need a host, and suspended agents that it lacks, with their last hosts."""
         ledger = self._ledger
-        everybody = renames or (self._request is not None and self._request.allow_unclaimed)
-        stay = {agent for part in (() if everybody else ledger.handovers.surviving(epoch)) for agent in part.agents}
+        resumes_all = renames or (self._request is not None and self._request.allow_unclaimed)
+        stay = {agent for part in (() if resumes_all else ledger.handovers.surviving(epoch)) for agent in part.agents}
         held = self._held(epoch, agents, ledger.lineage.names_since(epoch, agents)) if epoch else frozenset(agents)
-        undone = {each: part.participant for part in ledger.state.suspended for each in part.agents if each not in held}
+        undone = {
+            agent: part.participant for part in ledger.state.suspended for agent in part.agents if agent not in held
+        }
         return {agent: host for agent, host in agents.items() if agent not in stay}, undone
 
     def _awaited(self, now: Instant) -> str:
-        """A lost participant that may come back with its log of turns, so that no rollback is needed; "" if there is none.
+        """Describe a lost participant that may return with its turn log and avoid the rollback, or return "".
 
         It may also be one that the epoch does not hold.
         """
@@ -403,18 +413,19 @@ class Rollbacks:
         return ""
 
     def _code_needed(self) -> str:
-        """Which log is whole and waits for code that fits; "": none, or a rollback is needed whatever code comes."""
-        ledger, found = self._ledger, ""
+        """Describe an intact log that awaits compatible code. "" if there is none, or a rollback is needed anyway."""
+        ledger = self._ledger
+        reason = ""
         for member in ledger.participants.lost_members():
             record = ledger.state.participants.get(member.id)
             if record is None or not ledger.participants.may_go_on(record):
                 return ""
-            if not found and (needs := record.needs or self._stand_ins.lacking(member.id)):
-                found = (
-                    f"its agents wait for code that fits the log of {member.id}: {needs}. Start such code, or undo all turns "
-                    "since the newest epoch with `cleancut epoch restore latest`"
+            if not reason and (needs := record.needs or self._stand_ins.lacking(member.id)):
+                reason = (
+                    f"its agents are waiting for code compatible with the log of {member.id}: {needs}. Start such "
+                    "code, or undo all turns since the newest epoch with `cleancut epoch restore latest`"
                 )
-        return found
+        return reason
 
     def _is_over(self, participant: str, since: Instant, now: Instant) -> bool:
         """Whether the wait for a lost participant is over."""
@@ -439,7 +450,7 @@ class Rollbacks:
             return self._ledger.lineage.names_since(epoch, agents) if epoch else {}
         assert request is not None
         renames = dict(request.renames)
-        hosted = {agent for each in self._ledger.participants.all() if each.live for agent in each.agents}
+        hosted = {agent for record in self._ledger.participants.all() if record.live for agent in record.agents}
         shards = placed_shards(self._ledger.state)
         problem = rename_problem(renames, agents, hosted, shards)
         if problem:
@@ -459,11 +470,11 @@ class Rollbacks:
             names: Name now -> name from now on.
         """
         first = self._ledger.lineage.names_since(0, ())
-        found = {old: names.get(now, now) for old, now in first.items()}
-        for now, new in names.items():
-            if now not in first.values():
-                found.setdefault(now, new)
-        return {old: new for old, new in found.items() if old != new}
+        renames = {old: names.get(current, current) for old, current in first.items()}
+        for current, new in names.items():
+            if current not in first.values():
+                renames.setdefault(current, new)
+        return {old: new for old, new in renames.items() if old != new}
 
     def _dropped(self, epoch: int, agents: Mapping[str, str]) -> tuple[str, ...]:
         if not self._keeps():
@@ -474,13 +485,14 @@ class Rollbacks:
         )
 
     def _give_up(self, code: str, text: str) -> None:
-        request, self._request = self._request, None
+        request = self._request
+        self._request = None
         if request is not None:
             self._context.refuse(request.request, code, text)
 
-    def _not_placed(self, what: str) -> None:
-        self.waiting = f"no host for {what}"
-        self._give_up("not-placed", f"no participant that is there hosts, or can take, {what}")
+    def _not_placed(self, agents: str) -> None:
+        self.waiting = f"no host for {agents}"
+        self._give_up("not-placed", f"no live participant hosts, or can take, {agents}")
 
     def _adopt(self, adoptions: Mapping[str, tuple[str, ...]], *, move: bool) -> None:
         context = self._context
@@ -500,8 +512,10 @@ class Rollbacks:
         renames: tuple[tuple[str, str], ...] = (),
         dropped: tuple[str, ...] = (),
     ) -> None:
-        context, state = self._context, self._ledger.state
-        request, self._request = self._request, None
+        context = self._context
+        state = self._ledger.state
+        request = self._request
+        self._request = None
         self._automatic = request is None
         wanted = self._ledger.lineage.recovery_epoch
         back = self.points.further_back(epoch, wanted)
@@ -547,7 +561,7 @@ class Rollbacks:
         return until if until > now else None
 
     def next_instant(self) -> Iterator[Instant]:
-        """When something here is due without any event."""
+        """Yield the instants at which this component needs a timer."""
         yield from self.restoring.next_instant()
         if self._need_since is None:
             return

@@ -1,8 +1,11 @@
-"""The leader's part in users' rules (`coordinator.ledger.rules`): it asks their hosts, and tells all how far outputs may leave.
+"""Has user-defined rules (invariants over an epoch) evaluated, and gates outputs on the verdicts.
 
-That epoch is the *clearance*. A participant learns it when it registers, and at each change. Outputs that come with a
-restored agent wait like new ones. Epoch numbers only grow, so a verdict on an epoch that a rollback has given up
-releases nothing.
+The leader asks a participant that has a rule's code to evaluate it, and records the verdict in the ledger
+(`coordinator.ledger.rules`). The verdict `HELD` means that the rule was satisfied.
+
+The *clearance* is the epoch up to which outputs may be released. Participants receive it at registration and on every
+change. A restored agent's outputs wait like new ones. Epoch numbers only grow, so a verdict on an epoch that a
+rollback has discarded releases nothing.
 """
 
 from __future__ import annotations
@@ -26,6 +29,8 @@ if TYPE_CHECKING:
 
 
 class _Asked(NamedTuple):
+    """The latest evaluation request for one rule."""
+
     session: int
     connection: int
     epoch: int
@@ -34,7 +39,7 @@ class _Asked(NamedTuple):
 
 
 class Rules:
-    """Part of `Leader`."""
+    """The component of `Leader` that requests evaluations and broadcasts the clearance."""
 
     def __init__(self, context: LeaderContext) -> None:
         self._context = context
@@ -47,8 +52,12 @@ class Rules:
         self._told = self._context.ledger.rules.clearance()
 
     def keep(self, now: Instant) -> None:
-        """Tell a new clearance, and ask about epochs. Call this before commits are told, so that a new rule holds them."""
-        context, rules = self._context, self._context.ledger.state.rules
+        """Broadcast a changed clearance, and request evaluations.
+
+        Call this before announcing commits, so that a new rule holds back their outputs.
+        """
+        context = self._context
+        rules = self._context.ledger.state.rules
         if not rules and self._told is None:
             return
         if (clearance := context.ledger.rules.clearance()) != self._told:
@@ -57,27 +66,33 @@ class Rules:
                 context.send(
                     lease.session, OutputsCleared(term=context.term, session=lease.session, clearance=clearance)
                 )
-        self._asked = {name: asked for name, asked in self._asked.items() if name in rules and self._reaches(asked)}
+        self._asked = {
+            name: request for name, request in self._asked.items() if name in rules and self._reaches(request)
+        }
         for name, rule in sorted(rules.items()):
-            asked = self._asked.get(name)
-            if (asked is None or asked.answered) and not context.proposals.busy("verdict", name):
-                self._ask(name, rule, asked, now)
+            request = self._asked.get(name)
+            if (request is None or request.answered) and not context.proposals.busy("verdict", name):
+                self._ask(name, rule, request, now)
 
-    def _reaches(self, asked: _Asked) -> bool:
-        lease = self._context.leases.lease(asked.session)
-        return lease is not None and lease.connection == asked.connection
+    def _reaches(self, request: _Asked) -> bool:
+        lease = self._context.leases.lease(request.session)
+        return lease is not None and lease.connection == request.connection
 
-    def _ask(self, name: str, rule: RuleRecord, asked: _Asked | None, now: Instant) -> None:
-        context, state = self._context, self._context.ledger.state
+    def _ask(self, name: str, rule: RuleRecord, previous: _Asked | None, now: Instant) -> None:
+        context = self._context
+        state = self._context.ledger.state
         if waiting := unjudged(state, rule):
+            # Skip to the newest epoch, unless the backlog is full: then its oldest epoch goes first.
             epoch = waiting[0 if len(waiting) >= RULE_BACKLOG_MAX else -1]
-        elif rule.spans and rule.spans[-1].state != HELD and (asked is None or now >= (asked.again_at or now + 1)):
-            epoch = rule.judged  # Its code or the store may be mended, and a cluster at rest takes no further epoch.
+        elif (
+            rule.spans and rule.spans[-1].state != HELD and (previous is None or now >= (previous.again_at or now + 1))
+        ):
+            epoch = rule.judged  # Retry: the code or the store may be fixed, and an idle cluster takes no new epoch.
         else:
             return
-        # The host that was asked last has its sums at hand.
+        # Prefer the previous host, which has cached intermediate results.
         sessions = [state.participants[host].session for host in context.ledger.rules.live_hosts(rule)]
-        for session in sessions if asked is None else [asked.session]:
+        for session in sessions if previous is None else [previous.session]:
             lease = context.leases.lease(session)
             if lease is not None and lease.connection is not None and epoch in state.epochs:
                 self._asked[name] = _Asked(session, lease.connection, epoch)
@@ -89,17 +104,18 @@ class Rules:
 
     def answered(self, message: RuleAnswered, now: Instant) -> None:
         """Take a verdict, if it is the one that was asked for."""
-        name, asked = message.rule, self._asked.get(message.rule)
-        if asked is None or asked.answered or (asked.session, asked.epoch) != (message.session, message.epoch):
+        name = message.rule
+        request = self._asked.get(message.rule)
+        if request is None or request.answered or (request.session, request.epoch) != (message.session, message.epoch):
             return
         again_at = Instant(now + RULE_AGAIN_NS) if message.state == UNKNOWN else None
-        self._asked[name] = asked._replace(answered=True, again_at=again_at)
+        self._asked[name] = request._replace(answered=True, again_at=again_at)
         command = VerdictCommand(rule=name, epoch=message.epoch, state=message.state, says=sentence(message.says))
         rule = self._context.ledger.state.rules.get(name)
-        known = [(each.last, each.state, each.says) for each in rule.spans[-1:]] if rule is not None else []
+        known = [(span.last, span.state, span.says) for span in rule.spans[-1:]] if rule is not None else []
         if known != [(command.epoch, command.state, command.says)]:
             self._context.propose(("verdict", name), command)
 
     def next_instant(self) -> Iterator[Instant]:
-        """When a rule is asked again."""
-        return (asked.again_at for asked in self._asked.values() if asked.again_at is not None)
+        """Yield the instants at which inconclusive evaluations are retried."""
+        return (request.again_at for request in self._asked.values() if request.again_at is not None)

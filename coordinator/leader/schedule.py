@@ -1,8 +1,7 @@
-"""When the policy wants the next epoch, and why.
+"""Decides when the next epoch is due under the current policy.
 
-Under ``event`` and ``adaptive`` members report their activity. An epoch is left out only if each of them has said that
-nothing has happened since the newest committed one. So a lost report or a new leader can only cause
-an epoch too many.
+Under the ``event`` and ``adaptive`` policies, members report their activity. An epoch is skipped only if every member
+has reported no change since the newest committed one. A lost report or a new leader can thus only add an epoch.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ if TYPE_CHECKING:
     from protocol.control.messages import Activity
 
 MEASURED_EPOCHS: Final = 9
-"""The cost is the median of so many epochs. A single slow one, such as the first, does not set the interval."""
+"""An epoch's cost is the median of this many, so that one slow epoch does not set the interval."""
 FAILURES_WINDOW_NS: Final = 24 * 3_600_000 * MILLISECOND_NS
 _RETRY_PAUSE_NS: Final = 200 * MILLISECOND_NS
 
@@ -42,7 +41,7 @@ class Schedule:
         self._chosen: tuple[object, Interval] | None = None
 
     def begin(self, now: Instant) -> None:
-        """This coordinator begins to lead, or an epoch has started. Each member reports anew when it hears of that."""
+        """Reset at the start of a term or an epoch. Members report their activity again after either."""
         self.last_started = now
         self._unchanged.clear()
         self._due.clear()
@@ -97,7 +96,7 @@ class Schedule:
     def interval(self) -> Interval:
         """The interval in force."""
         state = self._context.ledger.state
-        inputs = state.policy, state.ended_through, state.incarnation, state.failures, self.last_started
+        inputs = (state.policy, state.ended_through, state.incarnation, state.failures, self.last_started)
         if self._chosen is None or self._chosen[0] != inputs:
             self._chosen = inputs, self._choose()
         return self._chosen[1]
@@ -110,7 +109,8 @@ class Schedule:
         by_policy = Instant(self.last_started + ns)
         due = crash_loops.epoch_due(self._context, last_started=self.last_started, by_policy=by_policy)
         if due < by_policy:
-            ns, why = due - self.last_started, "it is shorter for a while, after a crash"
+            ns = due - self.last_started
+            why = "it is shorter for a while, after a crash"
         return {"interval_ms": ns // MILLISECOND_NS, "why": why, "idle": self.idle}
 
     def _event(self) -> str:
@@ -120,7 +120,8 @@ class Schedule:
         return "" if is_struggling(ledger.policy, ledger.state.failures) else next(iter(self._due.values()))
 
     def _choose(self) -> Interval:
-        policy, failures = self._context.ledger.policy, self._context.ledger.state.failures
+        policy = self._context.ledger.policy
+        failures = self._context.ledger.state.failures
         if policy.kind == "adaptive":
             chosen = choose_interval(policy, cost_ns=self._cost_ns(), mtbf_ns=self._mtbf_ns())
         else:
@@ -140,11 +141,11 @@ class Schedule:
     def _mtbf_ns(self) -> int | None:
         """The time since the first automatic rollback of the last day, divided by their number."""
         ledger = self._context.ledger
-        found = (
+        all_ages = (
             self._context.ages.of(rollback_begun(record.incarnation), self.last_started)
             for record in ledger.state.rollbacks.values()
             if record.automatic
         )
-        ages = [age for age in found if age is not None and age < FAILURES_WINDOW_NS]
+        ages = [age for age in all_ages if age is not None and age < FAILURES_WINDOW_NS]
         # One crash a second ago does not mean a crash every second.
         return max(*ages, ledger.policy.rollback_window_ns) // len(ages) if ages else None

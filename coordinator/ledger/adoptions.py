@@ -1,7 +1,7 @@
-"""Agents that move to another host with the next rollback.
+"""Adoptions: planned moves of agents to another host, which take effect with the next rollback.
 
-A leader records beforehand which participant takes which agent. The rollback moves them in the same ledger entry that
-takes everybody back to an epoch. So no agent is ever without a host, and none has two.
+The leader records them beforehand. The ledger entry that starts the rollback also applies them, so an agent always has
+exactly one host.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ class Adoptions:
     """Which participant takes which agent with the next rollback."""
 
     def __init__(self, state: LedgerState, hosts: dict[str, str]) -> None:
-        """Begin with what the state holds.
+        """Wrap the ledger state.
 
         Args:
-            state: The ledger's.
-            hosts: Agent -> live participant that hosts it. It is kept up to date here as well.
+            state: The ledger state, modified in place.
+            hosts: Agent -> its live host. This index is shared with `Participants`, and updated here too.
         """
         self._state = state
         self._hosts = hosts
@@ -42,19 +42,19 @@ class Adoptions:
         return yes(participant=record.id, agents=len(command.agents))
 
     def drop(self, participant: str, agents: tuple[str, ...]) -> None:
-        """Forget what this participant was to take, and who was to take `agents`. The leader decides on both anew."""
-        gone = [agent for agent, name in self._state.adoptions.items() if name == participant or agent in agents]
-        for agent in sorted(gone):
+        """Cancel the adoptions by `participant`, and those of `agents`. The leader plans them again."""
+        cancelled = [agent for agent, name in self._state.adoptions.items() if name == participant or agent in agents]
+        for agent in sorted(cancelled):
             del self._state.adoptions[agent]
 
     def carry_out(self, renames: Iterable[tuple[str, str]]) -> None:
         """Move the agents to their new hosts.
 
-        This is part of the entry that takes everybody back to an epoch, so no state is lost. An agent whose name the rollback
-        changes does not move: under the old name it would begin anew.
+        This is part of the rollback's entry, so no state is lost. An agent that the rollback renames does not move,
+        because under its old name it would start from scratch.
         """
         names = dict(renames)
-        gone = names.keys() - {*names.values()}
+        old_names = names.keys() - {*names.values()}
         participants = self._state.participants
         declared_by: dict[str, list[ParticipantRecord]] = {agent: [] for agent in self._state.adoptions}
         for participant in participants.values():
@@ -62,37 +62,37 @@ class Adoptions:
                 if agent in declared_by:
                     declared_by[agent].append(participant)
         members = self._state.topology.members
-        numbers = {agent: each.fresh for each in members for agent in each.agents if agent in declared_by}
-        numbers.update(pair for each in members for pair in each.fresh_of if pair[0] in declared_by)
-        leave: dict[str, set[str]] = {}
-        fresh: dict[str, dict[int, list[str]]] = {}
-        come: dict[str, set[str]] = {}
+        seeds = {agent: member.fresh for member in members for agent in member.agents if agent in declared_by}
+        seeds.update(pair for member in members for pair in member.fresh_of if pair[0] in declared_by)
+        outgoing: dict[str, set[str]] = {}
+        agents_by_seed: dict[str, dict[int, list[str]]] = {}
+        incoming: dict[str, set[str]] = {}
         for agent, name in sorted(self._state.adoptions.items()):
-            if agent in gone:
+            if agent in old_names:
                 continue
             record = participants[name]
             host = self._hosts.get(agent)
-            before = declared_by[agent]
+            former_hosts = declared_by[agent]
             if host is not None and host != name:
-                leave.setdefault(host, set()).add(agent)
-                before = [*before, participants[host]]
-            # If no epoch holds the agent, it begins anew here. It keeps its number, so that its first messages have the same
-            # ids as at the old host, and not those of an earlier agent of this name.
-            number = numbers.get(agent)
-            if number is None:
-                number = max((each.fresh_as(agent) for each in before), default=record.fresh_as(agent))
-            fresh.setdefault(name, {}).setdefault(number, []).append(agent)
-            come.setdefault(name, set()).add(agent)
+                outgoing.setdefault(host, set()).add(agent)
+                former_hosts = [*former_hosts, participants[host]]
+            # If no epoch holds the agent, it starts from scratch here. It keeps its id seed (`Member.fresh`), so that
+            # its first messages get the same ids as on the old host, and not those of an earlier agent of this name.
+            seed = seeds.get(agent)
+            if seed is None:
+                seed = max((former.fresh_as(agent) for former in former_hosts), default=record.fresh_as(agent))
+            agents_by_seed.setdefault(name, {}).setdefault(seed, []).append(agent)
+            incoming.setdefault(name, set()).add(agent)
             self._hosts[agent] = name
-        # All agents of a host are moved at once: a host may have twenty thousand, and all of them move when it is gone.
-        for host, agents in leave.items():
-            left = participants[host]
-            left.agents = tuple(each for each in left.agents if each not in agents)
-            left.adopted = tuple(each for each in left.adopted if each not in agents)
-        for name, agents in come.items():
+        # Update each host once: it may have twenty thousand agents, which all move when it is gone.
+        for host, agents in outgoing.items():
+            old_host = participants[host]
+            old_host.agents = tuple(agent for agent in old_host.agents if agent not in agents)
+            old_host.adopted = tuple(agent for agent in old_host.adopted if agent not in agents)
+        for name, agents in incoming.items():
             record = participants[name]
             record.adopted = tuple(sorted(agents.union(record.adopted)))
             record.agents = tuple(sorted(agents.union(record.agents)))
-            for number, named in fresh[name].items():
-                record.name_fresh(named, number)
+            for seed, named in agents_by_seed[name].items():
+                record.name_fresh(named, seed)
         self._state.adoptions = {}

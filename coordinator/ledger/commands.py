@@ -4,24 +4,24 @@ A command is ASCII JSON of at most `COMMAND_BYTES_MAX` bytes::
 
     {"v":1,"id":["c1.5f2a",17],"done":16,"at":1790000000000000000,"term":4,"kind":"start", ...}
 
-``id`` is (client, sequence number): a command that is sent again with the same id is applied once. ``done`` says that
-the client has its answers to all numbers up to it, so that the ledger may forget them.
+``id`` is (client, sequence number): a command that is resent with the same id is applied once. ``done`` says that the
+client has received all results up to that number, so the ledger may drop them.
 
-``at`` is the proposer's wall clock in nanoseconds since 1970. It is for people, with two exceptions: by these times the
-ledger knows whether a token has ended, and counts the rollbacks within a window. If a clock was set, the leader corrects the time of the entry so that the
-count stays right (`coordinator.leader.ages.Spacing`).
+``at`` is the proposer's wall clock in nanoseconds since 1970. It is for display, with two exceptions: the ledger uses
+it to expire access tokens, and to count the rollbacks within a window. After a clock adjustment the leader corrects
+the timestamp, so that the count stays right (`coordinator.leader.ages.Spacing`).
 
-``term`` is the proposer's term. The ledger refuses a command of any other term than the current one (`LeadCommand`). So
-when two coordinators both believe that they lead, only one of them has an effect.
+``term`` is the proposer's term. The ledger rejects any term but the current one (`LeadCommand`). So when two
+coordinators both believe that they lead, only one of them has an effect.
 
-It is ASCII and small because pysyncobj takes several times as long for other bytes, and stalls or fails on large entries.
+Commands are small and ASCII because pysyncobj is several times slower on other bytes, and stalls on large entries.
 
-Unknown fields are refused: a replica that ignored what another one understood would drift from it.
+Unknown fields are rejected: a replica that ignored what another one understood would diverge from it.
 
-``v`` is 1 for the kinds that every build knows, and `LATER_KINDS` for newer ones. A build that does not know a kind must not
-refuse the command, because the other replicas apply it. It finds a version that it does not know, and stops before the entry
-(`coordinator.ledger.results.understood`). So builds of different age agree for as long as nobody uses a newer kind, and a
-replica that is too old says so instead of drifting.
+``v`` is 1 for the kinds that every build knows, and higher for newer kinds and fields. An old build must not simply
+reject such a command, because the other replicas apply it. It sees the unknown version and stops before the entry
+(`coordinator.ledger.results.understood`). So different builds agree as long as no newer feature is used, and a replica
+that is too old reports that instead of diverging.
 
 Source: Ongaro's thesis, section 6.3 (client sequence numbers).
 """
@@ -55,7 +55,7 @@ COMMAND_VERSION: Final = 1
 LATER_KINDS: Final = 2
 """Version of the kinds of commands that the first builds do not know."""
 FREE_NAMES: Final = 3
-"""Version of a command that names an agent whose name older builds refuse. They must stop before it, as before a newer kind."""
+"""Version of a command with an agent name that older builds reject, so that they stop before it."""
 SEAL_WITH_REPORTS: Final = 4
 """Version of a seal that carries reports."""
 LEAVES_OUT: Final = 5
@@ -63,7 +63,7 @@ LEAVES_OUT: Final = 5
 SHARES: Final = 6
 """Version of a registration whose agents others may declare, too."""
 SENTENCE_CHARS_MAX: Final = 400
-"""A cause or reason. In ASCII JSON a character takes up to 12 bytes: two sentences and their notes fit a command."""
+"""Length limit of a cause or reason. An escaped character takes up to 12 bytes, and two texts must fit a command."""
 WAITING_NOTES_MAX: Final = 16
 """Participants that an abort names as missing; the number of all is recorded beside them."""
 OPEN_CHANNELS_MAX: Final = 8
@@ -97,8 +97,8 @@ class CommandBase(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind", f
     """See `version_of`."""
     v: int = COMMAND_VERSION
     id: tuple[ClientName, Positive] = ("", 0)
-    """`id`, `done` and `term` are the head of a command. `coordinator.leader.proposals` fills it in. The ledger refuses a command
-    without an id or a term."""
+    """`id`, `done` and `term` form the header, which `coordinator.leader.proposals` fills in. The ledger rejects a
+    command without an id or a term."""
     done: Count = 0
     at: Count = 0
     term: Count = -1
@@ -110,28 +110,28 @@ class CommandBase(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind", f
 
 
 class LeadCommand(CommandBase, frozen=True, kw_only=True, tag="lead"):
-    """The first entry of every leader: from here only commands of this term have an effect (I20)."""
+    """Every leader's first entry. From here on, only commands of this term take effect (invariant I20)."""
 
     kind: ClassVar[str] = "lead"
     coordinator: Name
 
 
 class ConfigureCommand(CommandBase, frozen=True, kw_only=True, tag="configure"):
-    """The policy is this from now on."""
+    """Replace the policy."""
 
     kind: ClassVar[str] = "configure"
     policy: PolicySettings
 
 
 class FoundCommand(CommandBase, frozen=True, kw_only=True, tag="found"):
-    """The cluster is a fork: it begins from an epoch that it did not take. Only for a ledger in which nothing has happened."""
+    """Initialize an unused ledger as a fork, which starts from another cluster's epoch."""
 
     kind: ClassVar[str] = "found"
     epoch: Positive
     manifest: DigestText
-    """Of the epoch, signed by this cluster."""
+    """The digest of the epoch's manifest, as signed by this cluster."""
     incarnation: Positive
-    """Of the epoch; this cluster's first one is the next."""
+    """The epoch's incarnation. This cluster starts with the next one."""
     session: Count
     """Highest session that the epoch names."""
     members: Count
@@ -142,7 +142,7 @@ class FoundCommand(CommandBase, frozen=True, kw_only=True, tag="found"):
 
 
 class IdentifyCommand(CommandBase, frozen=True, kw_only=True, tag="identify"):
-    """What ids and tokens are derived from, for good. Only for a ledger in which nothing has happened."""
+    """Permanently set the identity from which message and step ids are derived. Only for an unused ledger."""
 
     kind: ClassVar[str] = "identify"
     command_version: ClassVar[int] = LATER_KINDS
@@ -157,7 +157,7 @@ class AnnounceCommand(CommandBase, frozen=True, kw_only=True, tag="announce"):
     participant: Name
     boot_id: BootId
     offset: Count
-    """Agents announced before this part; 0 begins anew."""
+    """The number of agents announced before this part. 0 starts a new list."""
     agents: Annotated[tuple[AgentName, ...], msgspec.Meta(min_length=1)]
 
 
@@ -183,20 +183,23 @@ class RegisterCommand(CommandBase, frozen=True, kw_only=True, tag="register"):
     durability: Literal["epoch", "turn"] = "epoch"
     """The durability with which the participant was started."""
     resumes: Resumption | None = None
-    """Where its log of turns ends; None: it has no log that it could continue from."""
+    """Where its turn log ends; None: it has no log that it could continue from."""
     hosts: Annotated[tuple[Name, ...], msgspec.Meta(max_length=HOSTED_KINDS_MAX)] | msgspec.UnsetType = msgspec.UNSET
-    """Kinds whose agents it begins on demand. They may have any name, so the command has the version `FREE_NAMES`."""
+    """Kinds whose agents it creates on demand. They may have any name, so the command has version `FREE_NAMES`."""
     shared_log: bool | msgspec.UnsetType = msgspec.UNSET
+    """Its log is in a database, where other hosts can read it."""
     stands_in: Name | msgspec.UnsetType = msgspec.UNSET
+    """For a recovery worker: the host that runs it on behalf of this lost participant."""
     unfit: UnfitLog | msgspec.UnsetType = msgspec.UNSET
+    """It has a turn log, but its code is incompatible with that log."""
     wrote_as: int | msgspec.UnsetType = msgspec.UNSET
-    """The session that has written its log last. It is only said while the ledger has a `Leap`."""
+    """The session that last wrote its log. Set only after a disaster recovery, while the ledger has a `Leap`."""
     rules: dict[RuleName, bool] | msgspec.UnsetType = msgspec.UNSET
-    """See `protocol.control.messages.Register`."""
+    """The user-defined rules that it hosts -> whether each holds back outputs."""
     shares: bool | msgspec.UnsetType = msgspec.UNSET
     """Others may declare the same agents. Each stays with the participant that has it."""
     catalog: Annotated[str, msgspec.Meta(max_length=CATALOG_CHARS_MAX)] | msgspec.UnsetType = msgspec.UNSET
-    """See `protocol.control.messages.Register`."""
+    """The message and state types that its version of the application can read."""
 
 
 class RegisterStandbyCommand(RegisterCommand, frozen=True, kw_only=True, tag="register-standby"):
@@ -213,30 +216,30 @@ class WaitingNote(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     participant: Name
     phase: Word
     waited_ns: Count = 0
-    """Time since it last told of this epoch, or since the start order."""
+    """The time since it entered this phase, or since the epoch's start if it reported none."""
     open_channels: Annotated[tuple[Name, ...], msgspec.Meta(max_length=OPEN_CHANNELS_MAX)] = ()
     """Sources of channels whose marker had not come."""
     open_count: Count = 0
-    """Number of all of them."""
+    """The total number of such channels."""
 
 
 class MarkLostCommand(CommandBase, frozen=True, kw_only=True, tag="mark-lost"):
-    """A session is over without a goodbye; its unsealed epochs abort in the same entry."""
+    """End a failed session. The same entry aborts its unsealed epochs."""
 
     kind: ClassVar[str] = "mark-lost"
     session: Positive
     cause: Sentence
     damaged: bool = False
-    """Its log of turns lacks something that it had acknowledged. No session continues from it."""
+    """Its turn log lacks something that it had acknowledged. No session continues from it."""
     epoch: Count = 0
     """The epoch that `waiting` is about; 0: nothing is known of any."""
     waiting: Annotated[tuple[WaitingNote, ...], msgspec.Meta(max_length=WAITING_NOTES_MAX)] = ()
-    """Where those were that had not reported, the lost one first."""
+    """The progress of the unreported members, starting with the lost one."""
     waiting_count: Count = 0
 
 
 class DismissCommand(MarkLostCommand, frozen=True, kw_only=True, tag="dismiss"):
-    """As `MarkLostCommand`, but a participant that has no agents counts as having left: nobody is rolled back for it."""
+    """Like `MarkLostCommand`, but a participant without agents counts as having left, so no rollback follows."""
 
     kind: ClassVar[str] = "dismiss"
     command_version: ClassVar[int] = LATER_KINDS
@@ -244,7 +247,7 @@ class DismissCommand(MarkLostCommand, frozen=True, kw_only=True, tag="dismiss"):
 
 
 class ForgetCommand(CommandBase, frozen=True, kw_only=True, tag="forget"):
-    """Take a participant off the lists. It has ended, and nothing waits for it."""
+    """Hide an ended participant, which nothing is waiting for, from listings."""
 
     kind: ClassVar[str] = "forget"
     command_version: ClassVar[int] = LATER_KINDS
@@ -253,7 +256,7 @@ class ForgetCommand(CommandBase, frozen=True, kw_only=True, tag="forget"):
 
 
 class LeaveCommand(CommandBase, frozen=True, kw_only=True, tag="leave"):
-    """A session ends in order, with the next topology."""
+    """End a session gracefully, with the next topology."""
 
     kind: ClassVar[str] = "leave"
     session: Positive
@@ -297,9 +300,9 @@ class ResumeCommand(CommandBase, frozen=True, kw_only=True, tag="resume"):
     incarnation: Positive
     ticket: Word
     part: Positive
-    """See `SuspendedPart.key`."""
+    """Identifies the group of agents that were suspended together (`SuspendedPart.key`)."""
     suspended: Count
-    """How many agents the part had when the order was given. A part only shrinks."""
+    """The part's agent count when `Resume` was sent. A part only shrinks, so this detects a stale command."""
     adopt: bool = False
     shards: Shards = NO_SHARDS
     """Shards of the part that it has loaded."""
@@ -378,7 +381,7 @@ class AbortCommand(CommandBase, frozen=True, kw_only=True, tag="abort"):
 
 
 class ForsakeCommand(CommandBase, frozen=True, kw_only=True, tag="forsake"):
-    """End a sealed epoch without a manifest: the store has promised that it never gets one (`protocol.epochs.tombstones`)."""
+    """Abandon a sealed epoch, once the store guarantees that it gets no manifest (`protocol.epochs.tombstones`)."""
 
     kind: ClassVar[str] = "forsake"
     command_version: ClassVar[int] = LATER_KINDS
@@ -394,7 +397,7 @@ class ForsakeCommand(CommandBase, frozen=True, kw_only=True, tag="forsake"):
 
 
 class SealCommand(CommandBase, frozen=True, kw_only=True, tag="seal"):
-    """Fix the manifest of the checked cut. From here on the epoch can only be committed or forsaken."""
+    """Fix the manifest digest of a validated cut. From here on, the epoch can only be committed or abandoned."""
 
     kind: ClassVar[str] = "seal"
     epoch: Positive
@@ -402,7 +405,7 @@ class SealCommand(CommandBase, frozen=True, kw_only=True, tag="seal"):
     previous: Annotated[str, msgspec.Meta(pattern=r"\A(b3:[0-9a-f]{64})?\Z")] = ""
     """Manifest of the epoch sealed before; part of the manifest's bytes."""
     reports: Annotated[tuple[Report, ...], msgspec.Meta(min_length=1)] | msgspec.UnsetType = msgspec.UNSET
-    """Those that the ledger lacks. They count only if the epoch is sealed."""
+    """The reports that the ledger lacks. They are recorded only if the seal succeeds."""
     took_ns: Count = 0
     phases: Timings = {}
 
@@ -428,7 +431,7 @@ class AdoptCommand(CommandBase, frozen=True, kw_only=True, tag="adopt"):
 
 
 class RollbackCommand(CommandBase, frozen=True, kw_only=True, tag="rollback"):
-    """Begin the next incarnation: everybody back to an epoch.
+    """Start the next incarnation by rolling the whole cluster back to an epoch.
 
     Members are all live sessions, each with the agents that it hosts then.
     """
@@ -445,7 +448,7 @@ class RollbackCommand(CommandBase, frozen=True, kw_only=True, tag="rollback"):
     automatic: bool = True
     """Counts towards `PolicySettings.max_rollbacks`."""
     fences: Annotated[tuple[Name, ...], msgspec.Meta(max_length=FENCES_MAX)] = ()
-    """Stores and sinks that must have acknowledged the incarnation before the first restore order leaves."""
+    """Stores and sinks that must acknowledge the incarnation before the first `Restore` is sent."""
     waited_ns: Count = 0
     """Time since the leader saw that a rollback is needed."""
     renames: Annotated[tuple[tuple[AgentName, AgentName], ...], msgspec.Meta(max_length=RENAMES_CARRIED_MAX)] = ()
@@ -453,12 +456,12 @@ class RollbackCommand(CommandBase, frozen=True, kw_only=True, tag="rollback"):
     dropped: Annotated[tuple[AgentName, ...], msgspec.Meta(max_length=DROPPED_MAX)] = ()
     """Agents of the epoch that nobody takes, and that are given up on purpose."""
     newest: Count | None = None
-    """The epoch that a rollback would have gone to when this one was prepared. If another one was committed since, the command is
-    refused, because that epoch would be given up. None: an operator named the epoch, and accepts the loss."""
+    """The default target when the rollback was prepared. If another epoch has committed since, the command is
+    rejected, because it would discard that epoch. None if an operator chose the epoch, and so accepts the loss."""
     leave_out: tuple[Word, ...] | msgspec.UnsetType = msgspec.UNSET
-    """See `protocol.restore.ancestry.LeftOut.named`."""
+    """Inputs to skip after the restore (`protocol.restore.ancestry.LeftOut.named`)."""
     deferred: bool | msgspec.UnsetType = msgspec.UNSET
-    """Nobody runs. The incarnation ends now, and the rollback is made when participants have started."""
+    """No participant is running. The incarnation ends now, and the restore happens once participants start."""
 
 
 class FenceCommand(CommandBase, frozen=True, kw_only=True, tag="fence"):
@@ -522,7 +525,7 @@ class UnpinCommand(CommandBase, frozen=True, kw_only=True, tag="unpin"):
 
 
 class RetainCommand(CommandBase, frozen=True, kw_only=True, tag="retain"):
-    """These are the rules of retention from now on."""
+    """Replace the retention rules."""
 
     kind: ClassVar[str] = "retain"
     command_version: ClassVar[int] = LATER_KINDS
@@ -531,21 +534,21 @@ class RetainCommand(CommandBase, frozen=True, kw_only=True, tag="retain"):
 
 
 class RetireCommand(CommandBase, frozen=True, kw_only=True, tag="retire"):
-    """Give up epochs, and all objects of epochs up to `through` that no kept one names."""
+    """Release epochs for deletion, with all objects of epochs up to `through` that no kept epoch references."""
 
     kind: ClassVar[str] = "retire"
     command_version: ClassVar[int] = LATER_KINDS
     v: int = LATER_KINDS
     epochs: tuple[tuple[Positive, Positive], ...]
-    """The first and last of each run of epochs."""
+    """Inclusive ranges of epoch numbers."""
     through: Count
     incarnation: Positive
     rules: Retention
-    """By which they were chosen. Rules and incarnation must still be the same."""
+    """The rules that selected the epochs. Both the rules and the incarnation must still be current."""
 
 
 class ReadmitCommand(CommandBase, frozen=True, kw_only=True, tag="readmit"):
-    """The store was put back from a backup. Keep this epoch of it again, which retention had removed."""
+    """Make a retired epoch restorable again, after the store was restored from a backup."""
 
     kind: ClassVar[str] = "readmit"
     command_version: ClassVar[int] = LATER_KINDS
@@ -556,35 +559,35 @@ class ReadmitCommand(CommandBase, frozen=True, kw_only=True, tag="readmit"):
     started_at: Count
     members: Count
     lost: tuple[Positive, Positive]
-    """The store has none of the epochs from the first to the last of these."""
+    """The inclusive range of epochs that the restored store lacks."""
 
 
 class GrantCommand(CommandBase, frozen=True, kw_only=True, tag="grant"):
-    """List a named token."""
+    """Register a named access token."""
 
     kind: ClassVar[str] = "grant"
     command_version: ClassVar[int] = LATER_KINDS
     v: int = LATER_KINDS
     grant: Grant
     by: Word = ""
-    """Who has asked for it; "": it was signed while the cluster stood still."""
+    """Who requested it, or "" if it was signed while the cluster was stopped."""
     alone: bool = False
     """The earlier tokens of its name are revoked."""
 
 
 class RevokeCommand(CommandBase, frozen=True, kw_only=True, tag="revoke"):
-    """All tokens that a name has had are void."""
+    """Revoke all access tokens issued under a name so far."""
 
     kind: ClassVar[str] = "revoke"
     command_version: ClassVar[int] = LATER_KINDS
     v: int = LATER_KINDS
     name: KeyName
     unlisted: bool = False
-    """Also if none is listed."""
+    """Revoke the name even if no token is registered under it."""
 
 
 class VerdictCommand(CommandBase, frozen=True, kw_only=True, tag="verdict"):
-    """What one of the users' rules says of an epoch."""
+    """Record the result of evaluating a user-defined rule on an epoch."""
 
     kind: ClassVar[str] = "verdict"
     command_version: ClassVar[int] = LATER_KINDS
@@ -596,7 +599,7 @@ class VerdictCommand(CommandBase, frozen=True, kw_only=True, tag="verdict"):
 
 
 class LetGoCommand(CommandBase, frozen=True, kw_only=True, tag="let-go"):
-    """The outputs that a rule holds back may leave, up to the newest epoch."""
+    """Release the outputs that a rule is holding back, up to the newest epoch."""
 
     kind: ClassVar[str] = "let-go"
     command_version: ClassVar[int] = LATER_KINDS
@@ -614,7 +617,7 @@ class ForgetRuleCommand(CommandBase, frozen=True, kw_only=True, tag="forget-rule
 
 
 class CloseGapCommand(CommandBase, frozen=True, kw_only=True, tag="close-gap"):
-    """An operator has checked the steps of a gap (`protocol.control.gaps`)."""
+    """Close a gap, a period whose steps may be unrecorded, after an operator has checked it."""
 
     kind: ClassVar[str] = "close-gap"
     command_version: ClassVar[int] = LATER_KINDS
@@ -663,7 +666,7 @@ Command: TypeAlias = (
     | CloseGapCommand
 )
 
-VERSIONS: Final = {each.kind: each.command_version for each in get_args(Command)}
+VERSIONS: Final = {command.kind: command.command_version for command in get_args(Command)}
 """Kind -> version that this build applies."""
 
 
@@ -700,7 +703,7 @@ def version_of(command: Command) -> int:
 
 
 def agents_that_fit(agents: tuple[str, ...], size: int) -> int:
-    """How many of these ids fit into so many bytes of a command."""
+    """Return how many of these ids fit into `size` bytes of a command."""
     for count, agent in enumerate(agents):
         size -= len(json.dumps(agent)) + 1  # with escapes, quotes and comma
         if size < 0:
@@ -720,7 +723,9 @@ def encode_command(command: Command, *, at: int) -> str:
     """
     text = to_ascii_json(msgspec.structs.replace(command, at=max(0, at), v=max(command.v, version_of(command))))
     if len(text) > COMMAND_BYTES_MAX:
-        raise LimitExceeded(f"ledger command {command.kind!r} of {len(text)} bytes; at most {COMMAND_BYTES_MAX} fit")
+        raise LimitExceeded(
+            f"ledger command {command.kind!r} of {len(text)} bytes exceeds the limit of {COMMAND_BYTES_MAX}"
+        )
     return text
 
 
@@ -730,12 +735,12 @@ def command_bytes(value: Any) -> int:  # noqa: ANN401 - a command or a part of o
 
 
 def sentence(text: str) -> str:
-    """`text` as it may stand in the ledger: printable, at most `SENTENCE_CHARS_MAX` characters.
+    """Sanitize text for the ledger: printable, and at most `SENTENCE_CHARS_MAX` characters.
 
     Causes come from participants and their agents: escape codes must not reach an operator's terminal through them.
     """
     text = text[: SENTENCE_CHARS_MAX + 1]  # a cause may be megabytes long
-    clean = text if text.isprintable() else "".join(each if each.isprintable() else " " for each in text)
+    clean = text if text.isprintable() else "".join(char if char.isprintable() else " " for char in text)
     if len(clean) > SENTENCE_CHARS_MAX:
         clean = clean[: SENTENCE_CHARS_MAX - 3] + "..."
     return clean

@@ -1,8 +1,10 @@
 """Epochs in the ledger: ``started → sealed → committed``, or ``started → aborted``.
 
-Epochs are sealed and committed in the order of their numbers (I10). So the chain of manifests has one order, and the seal
-fixes `previous`, whoever leads. A forsaken epoch drops out of the chain: the next epoch to be sealed follows the one before
-it. An epoch that was sealed before that still names the forsaken manifest, which was never stored.
+Sealing fixes the digest of the epoch's manifest, and committing records that the manifest is stored. Both happen in
+epoch order (invariant I10), so manifests form one chain through `previous`, whoever leads.
+
+A sealed epoch whose manifest can never be stored is abandoned (*forsaken*). It drops out of the chain: the next seal
+links to its predecessor. An epoch that was sealed in between still references the abandoned manifest.
 """
 
 from __future__ import annotations
@@ -71,14 +73,14 @@ class Epochs:
         return self._state.epochs.get(number)
 
     def open(self) -> tuple[EpochRecord, ...]:
-        """Started and sealed ones, oldest first."""
+        """Return the started and sealed epochs, oldest first."""
         return tuple([self._state.epochs[number] for number in self._open]) if self._open else ()
 
     @property
     def open_max(self) -> int:
-        """How many may be open at once. A member's last epoch is alone, because its commit changes the topology."""
-        most = self._state.policy_in_force.max_concurrent
-        return 1 if most > 1 and self._state.topology.leaving else most
+        """How many epochs may be open at once. Only one during a handover, whose commit changes the topology."""
+        limit = self._state.policy_in_force.max_concurrent
+        return 1 if limit > 1 and self._state.topology.leaving else limit
 
     def newest_committed(self) -> EpochRecord | None:
         """The newest committed epoch."""
@@ -128,7 +130,7 @@ class Epochs:
         return yes(epoch=record.epoch, topology=record.topology, members=record.members_count)
 
     def report(self, command: ReportsCommand) -> Result:
-        """Take reports. Each has an outcome of its own: one of ``accepted duplicate conflict late foreign unknown``."""
+        """Record reports. Each gets an outcome: accepted, duplicate, conflict, late, foreign or unknown."""
         return yes(outcomes=[self._report(report, command) for report in command.reports])
 
     def _report(self, report: Report, command: ReportsCommand | SealCommand) -> Result:
@@ -155,7 +157,7 @@ class Epochs:
         return "conflict" if member.snapshot else "accepted"
 
     def seal(self, command: SealCommand) -> Result:
-        """Fix the manifest of an epoch that is complete with the reports in the command. A refusal changes nothing."""
+        """Record the remaining reports and fix the manifest's digest. A refusal changes nothing."""
         record = self._state.epochs.get(command.epoch)
         if record is None:
             return self.not_known(command.epoch)
@@ -255,7 +257,7 @@ class Epochs:
         newest = self._state.epochs.get(sealed[-1] if sealed else self._state.committed)
         return "" if newest is None else newest.manifest
 
-    # --- ends that other commands bring -------------------------------------------------------------------------------
+    # --- aborts caused by other commands ------------------------------------------------------------------------------
 
     def abort_for_loss(self, lost: ParticipantRecord, command: MarkLostCommand) -> list[int]:
         """Abort the epochs that wait for a report of a lost session.
@@ -306,33 +308,33 @@ class Epochs:
     def _end(self, record: EpochRecord, *, at: int, took_ns: int) -> None:
         assert not record.open
         record.ended_at = at
-        # The leader measures the time on its monotonic clock. If it could not, the wall clocks of two entries have to do.
-        # They may have been set back in between (D15), so the result is never less than the time that surely has passed.
+        # Prefer the leader's monotonic measurement. The fallback uses wall clocks, which may have been set back, so
+        # it is never less than the time known to have passed.
         record.took_ns = took_ns or max(at - record.started_at, record.elapsed_ns, 0)
         record.elapsed_ns = max(record.elapsed_ns, took_ns)
         self._open.remove(record.epoch)
         self._state.ended_through = self._open[0] - 1 if self._open else self._state.epoch
-        # A look at thousands of kept epochs is too dear for each end.
+        # Scanning thousands of retained epochs is too expensive to do every time.
         if len(self._state.epochs) <= 2 * EPOCH_HISTORY_MAX or not self._state.collects or record.epoch % 64 == 0:
             self.forget_old()
 
     def forget_old(self) -> None:
         """Keep the history within its bounds.
 
-        The newest committed epoch keeps its whole record. A rollback may also go to a savepoint, or to the epoch that this
-        incarnation began from: these keep their records, but perhaps not their rows of members. So do epochs that are not retired.
+        The newest committed epoch keeps its full record. Other possible rollback targets (savepoints, this
+        incarnation's base, epochs that are not retired) keep their records, but may lose the per-member rows.
         """
         state = self._state
         if len(state.epochs) <= min(EPOCH_HISTORY_MAX, EPOCH_MEMBER_ROWS_MAX // max(1, self._members_most)):
-            return  # within all bounds: most ends of an epoch need no look at the others
+            return  # the common case: within all limits
         ended = [
             number for number in sorted(state.epochs) if number != state.committed and not state.epochs[number].open
         ]
         kept = {state.base, *(savepoint.epoch for savepoint in state.savepoints.values())}
         kept.update(rule.held for rule in state.rules.values())
-        kept.update(part.epoch for part in state.suspended)  # their age is that of the agents' timers
-        of_no_use = [number for number in ended if number not in kept]
-        old = of_no_use[:-EPOCH_HISTORY_MAX]
+        kept.update(part.epoch for part in state.suspended)  # needed to compute the age of their agents' timers
+        unpinned = [number for number in ended if number not in kept]
+        old = unpinned[:-EPOCH_HISTORY_MAX]
         if state.collects:
             kept.update(rollback.epoch for rollback in state.rollbacks.values())  # the lineage of old epochs
             # If nothing is retired for long, the oldest records stay: they are few and far between.
@@ -341,7 +343,7 @@ class Epochs:
             if number not in kept:
                 del state.epochs[number]
         rows = 0
-        for number in reversed([each for each in ended if each in state.epochs]):
+        for number in reversed([number for number in ended if number in state.epochs]):
             record = state.epochs[number]
             rows += record.members_count
             if rows > EPOCH_MEMBER_ROWS_MAX and not record.trimmed:

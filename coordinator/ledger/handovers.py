@@ -1,15 +1,17 @@
-"""Handovers in the ledger: a participant leaves in order, and its agents go on elsewhere or later. Nobody is rolled back.
+"""Handovers in the ledger: a participant shuts down gracefully, and its agents resume without a rollback.
 
-1. The participant has stopped its agents. `suspend` marks it as leaving. From the next topology on, the others hold their
-   messages for its agents.
-2. An epoch of that topology commits. If nothing was on its way to the participant, the same entry ends its session and
-   suspends its agents (`protocol.epochs.suspension`). Otherwise the next epoch does.
-3. A member has loaded some of these agents. `resume` places them there.
+1. The participant stops its agents. `suspend` marks it as leaving. From the next topology on, the other members hold
+   back their messages to its agents.
+2. An epoch of that topology commits. If no message was in flight to the participant, the same entry ends its session
+   and records its agents as a suspended *part* (`protocol.epochs.suspension`). Otherwise a later epoch does.
+3. A member loads some of these agents, and `resume` places them there.
 
-Steps 2 and 3 change the topology in their own entries, while no epoch is open. So each epoch holds each agent once (I40).
+Steps 2 and 3 change the topology in their own entries, while no epoch is open. So every epoch contains each agent
+exactly once (invariant I40).
 
-A member that stays hands over shards in the same way, with two epochs. After `release` the others hold their messages
-for these shards, so the first epoch drains the channels. Then the member holds its own, and the second suspends the shards.
+A member that stays hands over shards (groups of on-demand agents) in two epochs. After `release` the others hold back
+their messages to these shards, so the first epoch drains the channels. The member then holds back its own messages,
+and the second epoch suspends the shards.
 
 A member that is lost before the second commit keeps its shards.
 """
@@ -36,17 +38,20 @@ if TYPE_CHECKING:
 
 def share_of(part: SuspendedPart, record: ParticipantRecord, *, adopt: bool) -> tuple[str, ...]:
     """The agents of a part that a participant declares. With `adopt`, also those whose kind it takes."""
-    declared, kinds = frozenset(record.declared), frozenset(record.kinds if adopt else ())
-    found = tuple(agent for agent in part.agents if agent in declared or agent.partition("/")[0] in kinds)
-    return found[: max(0, AGENTS_PER_PARTICIPANT_MAX - len(record.agents))]
+    declared = frozenset(record.declared)
+    kinds = frozenset(record.kinds if adopt else ())
+    agents = tuple(agent for agent in part.agents if agent in declared or agent.partition("/")[0] in kinds)
+    return agents[: max(0, AGENTS_PER_PARTICIPANT_MAX - len(record.agents))]
 
 
 def undeclared(state: LedgerState, lineage: Lineage, agents: Iterable[str]) -> list[str]:
     """Those of these agents that have never had a host, and whose kind no participant declares or hosts on demand."""
     records = state.participants.values()
-    kinds = {name.partition("/")[0] for each in records for name in (*each.declared, *each.hosts)}.union(state.sharded)
+    kinds = {name.partition("/")[0] for record in records for name in (*record.declared, *record.hosts)}.union(
+        state.sharded
+    )
     wanted = {agent for agent in agents if agent.partition("/")[0] not in kinds}
-    known = (each.agents for group in (records, state.topology.members, state.suspended) for each in group)
+    known = (holder.agents for group in (records, state.topology.members, state.suspended) for holder in group)
     return sorted(wanted.difference(*known, lineage.names_ever_over()))
 
 
@@ -63,10 +68,13 @@ class Handovers:
         record = self._member(command.session, command.incarnation)
         if isinstance(record, dict):
             return record
-        record.hands_over, record.holds_messages, record.need_ledger = True, command.holds_messages, command.need_ledger
-        # Without the list, each agent would doubt its steps at another host.
+        record.hands_over = True
+        record.holds_messages = command.holds_messages
+        record.need_ledger = command.need_ledger
+        # Without the list of agents that need this host's effect ledger, any of them could have steps in doubt
+        # elsewhere. So all shards stay bound to this host.
         record.bound = Shards.all_of(record.hosts) if command.bound and command.need_ledger is None else command.bound
-        record.keep_shards()  # all of them go with its last epoch
+        record.keep_shards()  # cancel any release: its last epoch suspends all of its shards
         self._participants.membership_changed()
         return yes(participant=record.id)
 
@@ -78,7 +86,7 @@ class Handovers:
             return record
         if command.topology != state.topology.version or record.hands_over or record.releasing:
             return no("topology-changed", f"{record.id} has another topology by now, or is about to")
-        # `kept_with` tells by the shards that stay that the member has kept the messages of other senders.
+        # Some shards must stay: `kept_with` infers from them that the member has kept other senders' messages.
         if command.shards - record.shards or not record.shards - command.shards:
             return no("foreign", f"{record.id} can release only shards that it has, and not all of them")
         record.releasing = record.shards & command.shards
@@ -89,7 +97,7 @@ class Handovers:
     def _go_on_releasing(self, record: ParticipantRecord, epoch: EpochRecord) -> None:
         state = self._state
         if record.drained:
-            state.session += 1
+            state.session += 1  # borrow an unused session number as the part's key
             part = SuspendedPart(
                 participant=record.id,
                 session=record.session,
@@ -114,7 +122,7 @@ class Handovers:
         note_stay(self._state, part.participant, part.shards, epoch.epoch - 1)
 
     def committed(self, epoch: EpochRecord) -> list[int]:
-        """Let the members leave for which this was the last epoch. Returns their sessions."""
+        """Advance handovers after a commit, and return the sessions that have now left."""
         left = []
         for member in self._state.topology.members:
             record = self._participants.by_session(member.session)
@@ -150,12 +158,12 @@ class Handovers:
         record = self._member(command.session, command.incarnation)
         if isinstance(record, dict):
             return record
-        part = next((each for each in state.suspended if each.key == command.part), None)
+        part = next((candidate for candidate in state.suspended if candidate.key == command.part), None)
         if part is None or len(part.agents) != command.suspended or command.shards - part.shards or record.hands_over:
             return no("membership-changed", f"other agents are suspended by now, or {record.id} is leaving")
         agents = share_of(part, record, adopt=command.adopt)
-        rest = (each if each is not part else part.without(agents, command.shards) for each in state.suspended)
-        state.suspended = tuple(each for each in rest if each is not None)
+        rest = (other if other is not part else part.without(agents, command.shards) for other in state.suspended)
+        state.suspended = tuple(other for other in rest if other is not None)
         _keep_numbers(part, record, agents)
         record.adopted = tuple(sorted({*record.adopted, *{*agents}.difference(record.declared)}))
         record.resumed = command.ticket
@@ -169,13 +177,15 @@ class Handovers:
 
     def begin(self, command: BeginCommand) -> Result:
         """Place new agents on the member that has made them. No epoch may be open."""
-        record, agents = self._member(command.session, command.incarnation), command.agents
+        record = self._member(command.session, command.incarnation)
+        agents = command.agents
         if isinstance(record, dict):
             return record
         if record.hands_over or undeclared(self._state, self._lineage, agents) != sorted(agents):
             return no("membership-changed", f"these agents have a host by now, or {record.id} is leaving")
         record.name_fresh(agents, 0)
-        record.adopted, record.resumed = tuple(sorted((*record.adopted, *agents))), command.ticket
+        record.adopted = tuple(sorted((*record.adopted, *agents)))
+        record.resumed = command.ticket
         self._participants.place(record, tuple(sorted((*record.agents, *agents))))
         self._participants.update_member(record)
         return yes(participant=record.id, agents=len(agents), former="")
@@ -194,8 +204,9 @@ class Handovers:
     # --- rollbacks ----------------------------------------------------------------------------------------------------
 
     def surviving(self, epoch: int) -> tuple[SuspendedPart, ...]:
-        """The parts that an epoch holds as they are. A rollback to it needs no host for their agents."""
-        record, state = self._state.epochs.get(epoch), self._state
+        """Return the parts that stay suspended in a rollback to `epoch`, and so need no host."""
+        record = self._state.epochs.get(epoch)
+        state = self._state
         if record is None or not state.suspended:
             return ()
         counts_until = {state.incarnation: epoch, **dict(self._lineage.ancestry.through)}
@@ -204,8 +215,9 @@ class Handovers:
         return tuple(part for part in state.suspended if part.epoch <= epoch)
 
     def roll_back(self, command: RollbackCommand) -> None:
-        """Keep what stays suspended in a rollback. Call this when the agents are placed, before the incarnation changes."""
-        state, participants = self._state, self._participants
+        """Update the suspended parts for a rollback. Call after placing the agents, before the incarnation changes."""
+        state = self._state
+        participants = self._participants
         # Messages in a part have the old names, so renames need all agents.
         surviving = {part.key for part in (() if command.renames else self.surviving(command.epoch))}
         kept = []
@@ -216,9 +228,9 @@ class Handovers:
                     placed.setdefault(host, []).append(agent)
             for host, agents in placed.items():
                 _keep_numbers(part, state.participants[host], tuple(agents))
-            over = {*command.dropped}.union(*placed.values())
+            removed = {*command.dropped}.union(*placed.values())
             given_up = Shards.all_of(kind for kind in part.shards.kinds if whole_kind(kind) in command.dropped)
-            rest = part.without(over, given_up) if part.agents or part.shards else part
+            rest = part.without(removed, given_up) if part.agents or part.shards else part
             if rest is not None and part.key in surviving:
                 kept.append(rest)
         state.suspended = tuple(kept)
@@ -228,11 +240,12 @@ class Handovers:
         for record in participants.all():
             if record.live:
                 # Its agents run again. It asks to leave once more when it has stopped them.
-                record.hands_over, record.resumed = False, ""
+                record.hands_over = False
+                record.resumed = ""
 
 
 def _keep_numbers(part: SuspendedPart, record: ParticipantRecord, agents: tuple[str, ...]) -> None:
-    """If a rollback lets these agents begin again, their first messages must have the same ids as before."""
+    """Carry over the agents' id seeds, so that their first messages keep their ids if a rollback restarts them."""
     own = dict(part.fresh_of)
     by_number: dict[int, list[str]] = {}
     for agent in agents:

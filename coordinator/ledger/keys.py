@@ -1,8 +1,8 @@
-"""Named tokens in the ledger: which there are, and which are revoked. It holds their grants, never a token.
+"""Named access tokens in the ledger. It stores their grants and revocations, never the tokens themselves.
 
-* All good tokens of one name have the same rights. So a name is free for other rights only when they have ended or are revoked.
-* A revocation is for good. The name may get new tokens, which are issued later than it.
-* A name is forgotten only when room is needed, and all its tokens that are known have ended.
+* All valid tokens of one name have the same rights. The rights can change only once all have expired or are revoked.
+* A revocation is permanent, but tokens issued after it under the same name are valid.
+* A name is dropped only when the table is full and all of its known tokens have expired.
 """
 
 from __future__ import annotations
@@ -19,42 +19,47 @@ if TYPE_CHECKING:
 
 
 class Keys:
-    """The names of tokens.
+    """The registry of token names.
 
     Attributes:
-        revoked: Name -> the instant up to which its tokens are void.
+        revoked: Name -> the issue time up to which its tokens are revoked, in milliseconds.
     """
 
     def __init__(self, state: LedgerState) -> None:
         self._state = state
-        self.revoked = {name: each.void_through for name, each in state.keys.items() if each.void_through}
+        self.revoked = {name: record.void_through for name, record in state.keys.items() if record.void_through}
 
     def grant(self, command: GrantCommand) -> Result:
-        """List a token."""
-        grant, now = command.grant, command.at // 1_000_000
+        """Register a token."""
+        grant = command.grant
+        now = command.at // 1_000_000
         record = self._state.keys.get(grant.name)
         if record is not None and grant.issued <= record.void_through:
             return no("revoked", f"{grant.name} was revoked just now")
         if record is not None and record.grant and record.is_good(now) and record.grant.rights != grant.rights:
             return no("key-taken", f"{grant.name} is the name of a {record.grant.role}'s token with other rights")
-        if (record := record or self._new(grant.name, now)) is None:
+        record = record or self._new(grant.name, now)
+        if record is None:
             return _full()
         if command.alone:
             self._void(grant.name, record, grant.issued - 1, now)
         record.ends = max(record.ends if record.is_good(now) else 0, grant.ends)
         record.remembered = max(record.remembered, grant.ends)
         if record.grant is None or grant.issued > record.grant.issued:
-            record.grant, record.by = grant, command.by
+            record.grant = grant
+            record.by = command.by
         self._state.key_changes += 1
         return yes()
 
     def revoke(self, command: RevokeCommand) -> Result:
-        """Void all tokens that a name has had."""
-        name, now = command.name, command.at // 1_000_000
+        """Revoke all tokens issued under a name so far."""
+        name = command.name
+        now = command.at // 1_000_000
         record = self._state.keys.get(name)
         if record is None and not command.unlisted:
             return no("no-key", f"no token is listed under the name {name}")
-        if (record := record or self._new(name, now)) is None:
+        record = record or self._new(name, now)
+        if record is None:
             return _full()
         if command.unlisted:
             record.remembered = now + LIFE_MS_MAX
@@ -70,12 +75,15 @@ class Keys:
     def _new(self, name: str, now: int) -> KeyRecord | None:
         keys = self._state.keys
         if len(keys) >= KEYS_MAX:
-            ended = [
-                (bool(each.void_through), each.remembered, key) for key, each in keys.items() if each.remembered <= now
+            expired = [
+                (bool(record.void_through), record.remembered, key)
+                for key, record in keys.items()
+                if record.remembered <= now
             ]
-            if not ended:
+            if not expired:
                 return None
-            self.revoked.pop(oldest := min(ended)[2], None)
+            oldest = min(expired)[2]
+            self.revoked.pop(oldest, None)
             del keys[oldest]
         return keys.setdefault(name, KeyRecord())
 

@@ -3,16 +3,16 @@
 Every replica applies the same commands in the same order, and every one of them gets the same state and gives the same
 results. Therefore `apply`:
 
-* never raises, whatever it is given: pysyncobj would run a raising entry again for ever, on some replicas only.
+* never raises, whatever it is given: pysyncobj would run a raising entry again forever, on some replicas only.
   Malformed input gives an error result and changes nothing;
 * is all or nothing: each command is checked to its end before its first change;
 * reads no clock and no randomness and never iterates in hash or insertion order;
 * answers a command that was applied before with its recorded result.
 
-Applying an entry only changes state. The leader's machine gives the orders, for everything that is still open.
+Applying an entry only changes state. The leader's state machine performs all resulting actions.
 
-The rules are in the parts: `participants` and `registration`, `epochs`, `savepoints`, `handovers`, `rollbacks`, `keys`, `rules`. All of them change the
-one `LedgerState`.
+`Ledger` dispatches each command to a component (`participants`, `registration`, `epochs`, `savepoints`, `handovers`,
+`rollbacks`, `keys`, `rules`). They all modify the same `LedgerState`.
 
 Results are JSON objects: ``{"ok": true, ...}`` or ``{"ok": false, "code": ..., "sentence": ...}``. Codes:
 
@@ -24,11 +24,10 @@ Results are JSON objects: ``{"ok": true, ...}`` or ``{"ok": false, "code": ..., 
 ``id-taken``            another process holds the participant's live session
 ``agent-taken``         a live participant hosts that agent
 ``fenced``              the session has ended, or the participant is of an incarnation that this ledger does not know
-``durability``          a participant was started with another durability than the cluster's; or it is to be changed while
-                        participants are there
-``full``                `PARTICIPANTS_MAX` are live, a participant has more agents than are taken, or there are
-                        `SAVEPOINTS_MAX` savepoints
-``not-announced``       earlier parts of the list of agents are not there (any more): announce it from the beginning
+``durability``          a participant's durability differs from the cluster's, or it cannot be changed because
+                        participants are live
+``full``                the limit on live participants, agents per participant or savepoints is reached
+``not-announced``       earlier parts of the agent list are missing: announce it again from the start
 ``unknown``             no such session, epoch or savepoint
 ``ended``               the session or epoch has ended already
 ``epoch-open``          open epochs forbid it; ``epoch`` names the oldest
@@ -41,20 +40,21 @@ Results are JSON objects: ``{"ok": true, ...}`` or ``{"ok": false, "code": ..., 
 ``sealed-open``         a sealed epoch is to be committed before a rollback
 ``epoch-committed``     an epoch was committed after the rollback was prepared, and would be given up
 ``not-committed``       a rollback or a savepoint needs a committed epoch, and this one is not
-``still-kept``          an epoch that is to be retired is needed by now
-``not-new``             something has happened in this cluster: it cannot become a fork, and gets no identity
+``still-kept``          an epoch that was to be retired is now needed
+``not-new``             the cluster has already been used, so it cannot become a fork or get an identity
 ``name-taken``          the savepoint of that name is another epoch; ``epoch`` says which
 ``topology-unchanged``  the current topology is the wanted one
 ``no-members``          nobody is a member
 ``incomplete``          reports are missing
 ``sealed``              the epoch is sealed and not to be aborted, or was sealed with another manifest
-``not-sealed``          an epoch that is not sealed is to be committed or forsaken
+``not-sealed``          only a sealed epoch can be committed or abandoned
 ``earlier-open``        epochs are sealed and committed in order; ``epoch`` names the one that comes first
 ``chain-moved``         `previous` is not the manifest of the epoch sealed before
 ``no-participant``      the participant that is to be forgotten is not listed; ``still-there``: it is live;
                         ``still-awaited``: it is a lost member
-``no-key``              no token has this name; ``key-taken``: its tokens have other rights; ``revoked``; ``too-many-keys``
-``no-rule``             no rule has this name; ``holds-nothing``: it only alerts; ``still-hosted``; ``too-many``: of rules
+``no-key``              no access token has this name; ``key-taken``: its tokens have other rights; ``revoked``;
+                        ``too-many-keys``
+``no-rule``             no rule has this name; ``holds-nothing``: it only alerts; ``still-hosted``; ``too-many``
 ``foreign``             the session has no part in this rollback
 ======================  ===============================================================================================
 """
@@ -151,7 +151,7 @@ class _Dump(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
     state: LedgerState
     clients: list[tuple[str, ClientRecord]]
-    """Longest unused first."""
+    """Least recently used first."""
 
 
 _commands: Final[msgspec.json.Decoder[Command]] = msgspec.json.Decoder(Command)
@@ -160,7 +160,7 @@ _JSON_ESCAPES: Final = "cleancut.json-escapes"
 
 
 def _escape(error: UnicodeError) -> tuple[str, int]:
-    """JSON has other characters than ASCII only inside strings, where an escape means the same."""
+    """Escape non-ASCII characters. In JSON they occur only inside strings, where an escape is equivalent."""
     assert isinstance(error, UnicodeEncodeError)
     return json.dumps(error.object[error.start : error.end])[1:-1], error.end
 
@@ -172,7 +172,7 @@ codecs.register_error(_JSON_ESCAPES, _escape)
 class Ledger:
     """One replica of the ledger.
 
-    Everything but `apply` and `load` is for reading. `load` replaces the state and all parts.
+    Only `apply` and `load` may modify it. `load` replaces the state and all components.
 
     Attributes:
         state: All records.
@@ -195,7 +195,7 @@ class Ledger:
         self._take(LedgerState(cluster=cluster))
 
     def _take(self, state: LedgerState) -> None:
-        """Make the parts for this state; each derives what it needs beside the records."""
+        """Adopt a state, and rebuild the components and their indexes."""
         self.state = state
         self.lineage = Lineage(state)
         self.participants = Participants(state)
@@ -238,9 +238,8 @@ class Ledger:
         result = self._fenced(command) or self._execute(command)
         text = to_ascii_json(result)
         if not result["ok"] and result["code"] == "stale-term" and command.term < self.state.term:
-            # This refusal is not remembered. Terms only grow, so the command is refused for ever, and a deposed leader costs no
-            # memory. The refusal of a term that has not begun is remembered: the same command must not take effect when it
-            # comes again later.
+            # Not recorded: terms only grow, so a retry is rejected too, and a deposed leader costs no memory. The
+            # rejection of a future term is recorded, so that a retry cannot take effect once that term starts.
             return text
         self._remember(command, text)
         return text
@@ -248,7 +247,7 @@ class Ledger:
     def _remember(self, command: Command, text: str) -> None:
         name, number = command.id
         client = self._clients.pop(name, None) or ClientRecord()
-        self._clients[name] = client  # to the end: the longest unused stands first
+        self._clients[name] = client  # reinsert at the end, to keep LRU order
         client.results[number] = text
         floor = max(client.floor, min(command.done, number - 1))
         for answered in sorted(client.results):
@@ -263,9 +262,9 @@ class Ledger:
     def dump(self) -> str:
         """The whole state as canonical ASCII JSON; equal on replicas that applied the same log.
 
-        The group takes it on the thread that sends Raft's signs of life, so it must be fast: megabytes through Python's
-        own `json` take longer than an election timeout. Only the dictionaries that do not grow in order are sorted here. All
-        others (members, timings, phases) are filled in order, and `load` keeps that order.
+        This runs on the thread that sends Raft heartbeats, so it must be fast: the standard `json` module takes longer
+        than an election timeout on megabytes. Only dictionaries that are not filled in order are sorted here. The
+        others (members, timings, phases) are already ordered, and `load` preserves that.
         """
         state = msgspec.structs.replace(
             self.state,
@@ -304,7 +303,7 @@ class Ledger:
         self._take(dump.state)
 
     def digest(self) -> str:
-        """``b3:`` hash of `dump`: equal on replicas that applied the same log (I21)."""
+        """Return the ``b3:`` hash of `dump`. It is equal on replicas that applied the same log (invariant I21)."""
         return f"b3:{blake3(self.dump().encode('ascii')).hexdigest()}"
 
     # --- commands ---------------------------------------------------------------------------------------------------
@@ -448,8 +447,9 @@ class Ledger:
             manifest=command.origin_manifest,
             dry_run=command.dry_run,
         )
-        # Numbers only grow (I10). They go on from the original's, so that nobody here is taken for a participant of the original.
-        state.incarnation, state.session = command.incarnation, max(state.session, command.session)
+        # Continue from the original's numbers, so that no session here is mistaken for one of the original's.
+        state.incarnation = command.incarnation
+        state.session = max(state.session, command.session)
         state.base = state.epoch = state.ended_through = state.committed = command.epoch
         state.committed_count = 1
         state.sealed_manifest = command.manifest
@@ -535,7 +535,7 @@ def _decode(text: object) -> Command | Result:
     except (msgspec.MsgspecError, UnicodeError, RecursionError, ValueError) as error:
         return _refusal(text, error)
     if command.v == command.command_version != version_of(command):
-        # Older builds refuse this entry and go on, so this one does the same.
+        # Older builds reject this entry and continue, so this build must do the same.
         return no("malformed", f"command {command.kind!a} has a name or field that needs version {version_of(command)}")
     if command.v != version_of(command):
         return _unsupported(command.kind, command.v)

@@ -1,7 +1,7 @@
-"""What the running incarnation comes from: epochs and rollbacks, back to the start as far as they are remembered.
+"""Traces the history from which the current incarnation (generation of the cluster) descends.
 
-A rollback begins an incarnation from an epoch. That epoch was taken in an earlier incarnation, which itself began from an
-epoch. This chain is the lineage. Epochs and rollbacks that are not on it were given up.
+A rollback starts an incarnation from an epoch. That epoch was taken in an earlier incarnation, which itself started
+from an epoch. This chain is the lineage. Epochs and rollbacks outside it were discarded.
 
 Everything here reads the ledger's records and changes nothing.
 """
@@ -26,13 +26,13 @@ class Lineage:
     def __init__(self, state: LedgerState) -> None:
         self._state = state
         self._ancestry: Ancestry | None = None
-        """Kept for the incarnation that it names; None: nobody has asked for it yet."""
+        """Cached for the incarnation that it names."""
 
     @property
     def recovery_epoch(self) -> int:
-        """The epoch that a rollback goes to now: the newest that was committed in this incarnation, or its own beginning.
+        """The default rollback target: this incarnation's newest committed epoch, or else the one it started from.
 
-        It need not be the newest of all: an operator may have gone back further, and given up what came after.
+        It need not be the newest overall, since an operator may have restored an older epoch.
         """
         record = self._state.epochs.get(self._state.committed)
         if record is not None and record.incarnation == self._state.incarnation:
@@ -74,28 +74,31 @@ class Lineage:
         records = self._state.rollbacks.values()
         if not any(record.renames for record in records):
             return ()
-        found = []
+        beginnings = []
         for record in records:
             base = self._state.epochs.get(record.epoch)
             if base is not None or not record.epoch:
-                found.append(Named(record.incarnation, 0 if base is None else base.incarnation, record.renames))
-        return tuple(found)
+                beginnings.append(Named(record.incarnation, 0 if base is None else base.incarnation, record.renames))
+        return tuple(beginnings)
 
     def elsewhere(self, participant: str) -> dict[str, tuple[str, ...]]:
-        """Agents of a participant -> other hosts where they have run since this incarnation's epoch (`protocol.restore.former_hosts`)."""
+        """Map former hosts to the participant's agents that have run there since this incarnation's base epoch.
+
+        The key "" stands for hosts whose names were not kept. See `protocol.restore.former_hosts`.
+        """
         record = self._state.participants.get(participant)
         if record is None or not (self._state.stays or self._state.moved):
             return {}
         base = self._state.epochs.get(self._state.base)
-        found = elsewhere(self._state.stays, record.agents, participant, 0 if base is None else base.incarnation)
+        by_host = elsewhere(self._state.stays, record.agents, participant, 0 if base is None else base.incarnation)
         # Each deploy may bring new hosts, so their names are not kept.
         moved = tuple(agent for agent in record.agents if self._state.moved.get(agent, -1) >= self._state.base)
-        return {"": moved, **found} if moved else found
+        return {"": moved, **by_host} if moved else by_host
 
     def descends_from(self, epoch: int) -> bool:
-        """Whether what runs now comes from this epoch: no rollback has given it up by going back further.
+        """Whether the current state descends from this epoch, meaning that no rollback has gone back past it.
 
-        Rollbacks that are forgotten count as none.
+        Rollbacks that the ledger no longer lists are ignored.
         """
         record = self._state.epochs.get(epoch)
         return record is not None and all(
@@ -115,27 +118,27 @@ class Lineage:
         target = self._state.epochs.get(epoch)
         if target is None:
             return [] if epoch else self._all_rollbacks()
-        found: list[RollbackRecord] = []
+        rollbacks: list[RollbackRecord] = []
         incarnation = self._state.incarnation
         while incarnation > target.incarnation:
             record = self._state.rollbacks.get(incarnation)
             base = None if record is None else self._state.epochs.get(record.epoch)
             if record is None or base is None or base.incarnation < target.incarnation:
                 return []
-            found.insert(0, record)
+            rollbacks.insert(0, record)
             incarnation = base.incarnation
-        return found
+        return rollbacks
 
     def _all_rollbacks(self) -> list[RollbackRecord]:
-        found: list[RollbackRecord] = []
+        rollbacks: list[RollbackRecord] = []
         incarnation = self._state.incarnation
         while (record := self._state.rollbacks.get(incarnation)) is not None:
-            found.insert(0, record)
+            rollbacks.insert(0, record)
             base = self._state.epochs.get(record.epoch)
             if base is None:
                 break
             incarnation = base.incarnation
-        return found
+        return rollbacks
 
     def names_since(self, epoch: int, agents: Iterable[str]) -> dict[str, str]:
         """Agents that were renamed since an epoch: name in the epoch -> name now.
@@ -149,24 +152,24 @@ class Lineage:
         names = {agent: agent for agent in agents}
         for record in self.rollbacks_since(epoch):
             renames = dict(record.renames)
-            here = {*names.values()}
+            current_names = {*names.values()}
             for agent, name in names.items():
                 names[agent] = renames.get(name, name)
             for old, new in renames.items():
-                if old not in here:
+                if old not in current_names:
                     names.setdefault(old, new)  # this agent has begun since the epoch
         return {agent: name for agent, name in names.items() if agent != name}
 
     def given_up_since(self, epoch: int) -> frozenset[str]:
-        """Agents that rollbacks since an epoch have given up, by the names that they would have now."""
-        found: set[str] = set()
+        """Return the agents that rollbacks since an epoch have dropped, by the names they would have now."""
+        dropped: set[str] = set()
         for record in self.rollbacks_since(epoch):
             renames = dict(record.renames)
-            found = {renames.get(agent, agent) for agent in found} | {*record.dropped}
-        return frozenset(found)
+            dropped = {renames.get(agent, agent) for agent in dropped} | {*record.dropped}
+        return frozenset(dropped)
 
     def names_ever_over(self) -> frozenset[str]:
-        """Names of agents that a rollback of the lineage gave up or changed, as far as is remembered."""
+        """Return the agent names that any known rollback of the lineage has dropped or replaced."""
         return frozenset(name for record in self._all_rollbacks() for name in names_over(record))
 
 

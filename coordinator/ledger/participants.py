@@ -1,7 +1,9 @@
 """Participants in the ledger: their sessions, who hosts which agent, and the topology.
 
-A session is ``joining`` until a topology holds it, then ``member``. It ends as ``lost``, or goes through ``leaving`` to
-``left``. Joins and orderly leaves take effect with the next topology, between two epochs.
+A session is ``joining`` until a topology includes it, then ``member``. It ends as ``lost``, or goes through ``leaving``
+to ``left``. Joins and graceful shutdowns take effect with the next topology, between two epochs.
+
+Sessions that resume each other from one turn log form a lineage. `line` is its first session, or 0 for that session.
 """
 
 from __future__ import annotations
@@ -45,15 +47,15 @@ class Participants:
     # --- reading ------------------------------------------------------------------------------------------------------
 
     def all(self) -> tuple[ParticipantRecord, ...]:
-        """All that are remembered, by id."""
+        """Return all participant records, sorted by id."""
         return tuple(record for _, record in sorted(self._state.participants.items()))
 
     def listed(self) -> tuple[ParticipantRecord, ...]:
-        """Those that operators see, by id."""
+        """Return the records that no operator has hidden, sorted by id."""
         return tuple(record for record in self.all() if not record.forgotten)
 
     def __call__(self) -> tuple[ParticipantRecord, ...]:
-        """As `all`: `coordinator.Ledger` was released with a method in place of this part."""
+        """Alias of `all`, for compatibility: `coordinator.Ledger.participants` was released as a method."""
         return self.all()
 
     def by_session(self, session: int) -> ParticipantRecord | None:
@@ -84,16 +86,16 @@ class Participants:
     def topology_is_stale(self) -> bool:
         """Joins, leaves or losses wait for the next topology."""
         if self._stale is None:
-            # Ten thousand participants may join, or be lost, one by one. Comparing all members each time would take too long.
-            surely = self._joining_count > 0 or self._gone_count > 0
-            self._stale = surely or self.wanted_members() != self._state.topology.members
+            # Check the counters first: comparing all members on each of ten thousand joins would be too slow.
+            has_changes = self._joining_count > 0 or self._gone_count > 0
+            self._stale = has_changes or self.wanted_members() != self._state.topology.members
         return self._stale
 
     def lost_members(self) -> tuple[Member, ...]:
-        """Members of the topology whose session has ended without a goodbye, by id."""
+        """Return the members that have failed and have not resumed from their turn log, sorted by id."""
         if not self._gone_count:
             return ()
-        found = []
+        lost = []
         dismissed = frozenset(self._state.topology.dismissed)
         for member in self._state.topology.members:
             record = self._state.participants.get(member.id)
@@ -102,13 +104,14 @@ class Participants:
                 or not record.live
                 or (record.session != member.session and (record.line or record.session) != line_of(member))
             ):
-                found.append(member)
-        return tuple(found)
+                lost.append(member)
+        return tuple(lost)
 
     def may_go_on(self, record: ParticipantRecord) -> bool:
-        """Whether this is a lost member that needs no rollback if a process comes with its log of turns."""
-        state, policy = self._state, self._state.policy_in_force
-        member = next((each for each in state.topology.members if each.id == record.id), None)
+        """Whether this is a lost member that needs no rollback if a process comes with its turn log."""
+        state = self._state
+        policy = self._state.policy_in_force
+        member = next((member for member in state.topology.members if member.id == record.id), None)
         return (
             record.state == LOST
             and not record.damaged
@@ -122,13 +125,14 @@ class Participants:
         )
 
     def of_lost_members(self, agents: tuple[str, ...], *, but: str) -> set[str]:
-        """Those of these agents that a lost member had, which is not back; the member `but` does not count."""
-        wanted, found = frozenset(agents), set[str]()
+        """Return those of `agents` that belong to a lost member other than `but` that has not returned."""
+        wanted = frozenset(agents)
+        orphaned = set[str]()
         for member in self.lost_members():
             record = self._state.participants.get(member.id)
             if member.id != but and (record is None or not record.live):
-                found |= wanted.intersection(member.agents)
-        return found
+                orphaned |= wanted.intersection(member.agents)
+        return orphaned
 
     # --- commands -----------------------------------------------------------------------------------------------------
 
@@ -138,7 +142,7 @@ class Participants:
         return record if isinstance(record, dict) else self.adoptions.plan(record, command)
 
     def leave(self, command: LeaveCommand) -> Result:
-        """A session ends in order: with the next topology, or at once if it is in none yet."""
+        """End a session gracefully: with the next topology, or immediately if it is still joining."""
         record = self.live_session(command.session)
         if isinstance(record, dict):
             return record
@@ -151,7 +155,7 @@ class Participants:
         return yes(participant=record.id, state=record.state)
 
     def forget(self, command: ForgetCommand) -> Result:
-        """Take a participant off the lists."""
+        """Hide an ended participant from listings."""
         name = command.participant
         record = self._state.participants.get(name)
         if record is None or record.forgotten:
@@ -191,17 +195,17 @@ class Participants:
         return yes(version=command.version, members=len(members), left=[record.session for record in leavers])
 
     def _join_without_a_rollback(self) -> None:
-        """Lost members that are back begin anew, because no rollback is going to restore their agents."""
+        """Restart returning lost members with new id seeds, because no rollback will restore their agents."""
         for member in self.lost_members():
             record = self._state.participants.get(member.id)
             if record is not None and record.state == JOINING and record.fresh != record.session:
                 record.begin_as_new(record.session)
                 self._forget_derived()
 
-    # --- changes that other commands bring ----------------------------------------------------------------------------
+    # --- changes caused by other commands -----------------------------------------------------------------------------
 
     def begin_session(self, record: ParticipantRecord) -> None:
-        """A new session takes the place of its participant's last one, which has ended."""
+        """Replace a participant's ended session with a new one."""
         known = self._state.participants.get(record.id)
         if known is not None:
             del self._by_session[known.session]
@@ -211,7 +215,7 @@ class Participants:
         self._joining_count += record.state == JOINING
 
     def place(self, record: ParticipantRecord, agents: tuple[str, ...]) -> None:
-        """A live participant hosts these agents, and no others."""
+        """Set the exact agents that a live participant hosts."""
         for agent in record.agents:
             self._hosts.pop(agent, None)
         record.agents = agents
@@ -238,7 +242,7 @@ class Participants:
         self.adoptions.drop(record.id, ())
         self.live_count -= 1
         self.membership_changed()
-        ended = sorted((each.session, each.id) for each in self._state.participants.values() if not each.live)
+        ended = sorted((other.session, other.id) for other in self._state.participants.values() if not other.live)
         for session, name in ended[: max(0, len(ended) - PARTICIPANTS_ENDED_MAX)]:
             del self._state.participants[name]
             del self._by_session[session]
@@ -251,18 +255,18 @@ class Participants:
         self.end_session(record, LEFT, cause, at)
 
     def remove_members(self, records: list[ParticipantRecord], at: int) -> None:
-        """These members have left. The next topology has all others as they are."""
+        """End these members' sessions, and create a topology that differs only by their removal."""
         sessions = {record.session for record in records}
         for record in records:
             record.last_epoch = self._state.epoch
             self.end_session(record, LEFT, "", at)
         self._gone_count -= len(records)
-        self._set_topology(tuple(each for each in self._state.topology.members if each.session not in sessions))
+        self._set_topology(tuple(member for member in self._state.topology.members if member.session not in sessions))
 
     def update_member(self, record: ParticipantRecord) -> None:
-        """The next topology has this member's agents, and all other members as they are."""
+        """Create a topology that differs only in this member."""
         members = self._state.topology.members
-        self._set_topology(tuple(record.member() if each.id == record.id else each for each in members))
+        self._set_topology(tuple(record.member() if member.id == record.id else member for member in members))
 
     def _set_topology(self, members: tuple[Member, ...]) -> None:
         before = self._state.topology
@@ -270,13 +274,15 @@ class Participants:
         self.membership_changed()
 
     def all_become_members(self) -> tuple[Member, ...]:
-        """A rollback makes the next topology of all who are live; their channels begin anew."""
+        """Create a rollback's topology from all live participants. Their channels start from scratch."""
         state = self._state
         for participant in self.all():
             # A participant that was about to leave is needed again. It asks to leave again once it has its agents.
             if participant.state in (JOINING, LEAVING):
                 participant.state = MEMBER
-            participant.line, participant.streams, participant.resumed_from = 0, (), 0
+            participant.line = 0
+            participant.streams = ()
+            participant.resumed_from = 0
         self.membership_changed()
         members = self.wanted_members()
         state.topology = TopologyRecord(version=state.topology.version + 1, members=members)
@@ -285,7 +291,7 @@ class Participants:
         return members
 
     def membership_changed(self) -> None:
-        """Note a change of who is live, or who hosts which agent. A rollback that was prepared before is then refused."""
+        """Record a change of liveness or placement, which invalidates any rollback prepared before it."""
         self._state.membership += 1
         self._forget_derived()
 

@@ -1,4 +1,4 @@
-"""`coordinator.Ledger`: the ledger with the methods that released programs call. Each of them asks the part that knows."""
+"""`coordinator.Ledger`: the public facade, which keeps the released methods and delegates to the components."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from protocol.restore.ancestry import Ancestry
 class Ledger(ledger.Ledger):
     """One replica of the ledger. Everything but `apply` and `load` is for reading."""
 
-    if not TYPE_CHECKING:  # an instance has its part of this name instead, which can be called as well
+    if not TYPE_CHECKING:  # on instances, the callable component of the same name shadows this method
 
         def participants(self) -> tuple[ParticipantRecord, ...]:
             """All participants that are remembered, by id."""
@@ -33,7 +33,7 @@ class Ledger(ledger.Ledger):
         return self.participants.wanted_members()
 
     def lost_members(self) -> tuple[Member, ...]:
-        """Members of the topology whose session has ended without a goodbye, by id."""
+        """Members of the topology that have failed, sorted by id."""
         return self.participants.lost_members()
 
     @property
@@ -54,7 +54,7 @@ class Ledger(ledger.Ledger):
         return self.epochs.newest_committed()
 
     def savepoint(self, name: str) -> SavepointRecord | None:
-        """What a name stands for; None: nothing has it."""
+        """The savepoint with this name, or None."""
         return self.savepoints.get(name)
 
     def names_of(self, epoch: int) -> tuple[str, ...]:
@@ -90,11 +90,11 @@ class Ledger(ledger.Ledger):
         return self.lineage.ancestry
 
     def elsewhere(self, participant: str) -> dict[str, tuple[str, ...]]:
-        """Agents of a participant -> other hosts where they have run since this incarnation's epoch."""
+        """Map former hosts to the participant's agents that have run there since this incarnation's base epoch."""
         return self.lineage.elsewhere(participant)
 
     def descends_from(self, epoch: int) -> bool:
-        """Whether what runs now comes from this epoch."""
+        """Whether the current state descends from this epoch."""
         return self.lineage.descends_from(epoch)
 
     def names_since(self, epoch: int, agents: Iterable[str]) -> dict[str, str]:

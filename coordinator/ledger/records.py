@@ -1,7 +1,7 @@
-"""What the ledger remembers. Plain mutable records; only `coordinator.ledger.ledger` changes them.
+"""The ledger's state, as plain mutable records. Only code in `coordinator.ledger` modifies them.
 
-Everyone else (leader's machine, API, blame) reads. Dictionaries may stand in another order on another replica that
-came from a snapshot: iterate them sorted.
+Field names are part of the stored format. A replica that was loaded from a snapshot may order its dictionaries
+differently, so iterate over them sorted.
 """
 
 # No postponed annotations here: msgspec would compile each of them at every start.
@@ -24,7 +24,7 @@ from protocol.shards import NO_SHARDS, Shards, Stay
 from protocol.tokens import Grant
 
 LEDGER_FORMAT: Final = 16
-"""Of every dump that this build writes. Raise it with each new field: an older build would drop that, so it has to refuse the dump."""
+"""The dump format that this build writes. Raise it for each new field, so older builds cannot silently drop that."""
 FORMATS: Final = (1, 2, 3, 4, 5, *range(10, LEDGER_FORMAT + 1))
 """Formats that this build reads. An earlier one only lacks some fields."""
 
@@ -78,55 +78,58 @@ class ParticipantRecord(msgspec.Struct, kw_only=True):
     cause: str = ""
     """Why it was lost."""
     fresh: int = 0
-    """See `protocol.members.Member.fresh`."""
+    """The seed from which the ids of its agents' first messages are derived (`protocol.members.Member.fresh`)."""
     fresh_of: dict[str, int] = {}
-    """See `protocol.members.Member.fresh_of`."""
+    """Per-agent overrides of `fresh`."""
     ended: int | None = None
-    """Set when another participant that had adopted an agent of this program leaves in order: the newest epoch started by then.
-    None: that has not happened in this incarnation."""
+    """The newest epoch when a host that had adopted one of its declared agents left gracefully. None if that has not
+    happened in this incarnation."""
     before: str = ""
-    """Why the session before this one was lost."""
+    """Why the previous session was lost."""
     lost_as_member: bool = False
-    """A session was lost while it ran agents, and later sessions make the same ids. They may repeat its steps."""
+    """A session was lost while running agents. Later sessions derive the same ids, and may repeat its steps."""
     line: int = 0
-    """Session with which its streams began (`protocol.channels.resumption`); 0: this one."""
+    """The first session of its lineage, in which its streams started (`protocol.channels.resumption`); 0: this one."""
     streams: tuple[StreamEnd, ...] = ()
     """Where its streams stood when this session took over."""
     resumed_from: int = 0
-    """Session whose log of turns this one continues from; 0: none."""
+    """Session whose turn log this one continues from; 0: none."""
     base: int = 0
-    """`Report.base` of its last report. A later leader has no other if the participant is lost."""
+    """The oldest epoch that it builds on, as last reported. A new leader needs this if the participant is lost."""
     damaged: bool = False
-    """Its log of turns has lost something. No session continues from it."""
+    """Its turn log has lost something. No session continues from it."""
     needs: str = ""
-    """Why the code that came last for its log of turns did not fit it. Only an operator gives such a log up."""
+    """Why the last code that tried its turn log was incompatible. Only an operator can discard such a log."""
     hands_over: bool = False
     """It leaves, or has left, and its agents are kept (`coordinator.ledger.handovers`)."""
     holds_messages: bool = False
     need_ledger: tuple[str, ...] | None = None
-    """See `protocol.control.messages.Suspend`."""
+    """Its agents that depend on its effect ledger; None means all (`protocol.control.messages.Suspend`)."""
     resumed: str = ""
-    """See `protocol.members.Member.resumed`."""
+    """The ticket of the last handover in which it received agents (`protocol.members.Member.resumed`)."""
     forgotten: bool = False
-    """An operator has taken it off the lists. The record stays, so that its agents get new ids if it ever comes back."""
+    """An operator has hidden it. The record stays, so that its agents get new ids if it ever returns."""
     hosts: tuple[str, ...] = ()
+    """The kinds whose agents it creates on demand."""
     shards: Shards = NO_SHARDS
     releasing: Shards = NO_SHARDS
+    """The shards that it is handing over while it stays a member."""
     drained: bool = False
-    """See `protocol.members.Member`."""
+    """An epoch has drained the channels to the `releasing` shards."""
     bound: Shards = NO_SHARDS
-    """See `SuspendedPart.bound`."""
+    """Shards that wait for it to return before they move elsewhere (`SuspendedPart.bound`)."""
     shared_log: bool = False
+    """Its log is in a database, where other hosts can read it."""
     stands_in: str = ""
-    """See `protocol.control.messages.Register`."""
+    """If this session is a recovery worker: the host that runs it."""
     catalog: int = 0
     """Its key in `LedgerState.catalogs`; 0 if it has none."""
     last_epoch: int = 0
-    """The epoch with which it has left in order. A rollback to an earlier one makes this 0 again."""
+    """The epoch that completed its graceful shutdown. A rollback to an earlier one resets this to 0."""
 
     @property
     def has_handed_over(self) -> bool:
-        """It asked to hand over, and was let go in order. One that was dismissed while it waited has a `cause`."""
+        """Whether it completed a handover. One that was dismissed while waiting has a `cause` instead."""
         return self.state == LEFT and self.hands_over and not self.cause
 
     @property
@@ -140,8 +143,9 @@ class ParticipantRecord(msgspec.Struct, kw_only=True):
         return agent in self.shards or agent in self.agents
 
     def keep_shards(self) -> None:
-        """It releases none of the shards that it has."""
-        self.releasing, self.drained = NO_SHARDS, False
+        """Cancel any release of shards."""
+        self.releasing = NO_SHARDS
+        self.drained = False
 
     @property
     def agentless(self) -> bool:
@@ -154,21 +158,22 @@ class ParticipantRecord(msgspec.Struct, kw_only=True):
         return self.state in LIVE
 
     def fresh_as(self, agent: str) -> int:
-        """The number from which the ids of this agent's first messages are derived (`protocol.members.Member.fresh`)."""
+        """Return the seed from which the ids of this agent's first messages are derived."""
         return self.fresh_of.get(agent, self.fresh)
 
     def name_fresh(self, agents: Iterable[str], number: int) -> None:
         """Derive the ids of these agents' first messages from this number."""
         fresh_of = {**self.fresh_of, **dict.fromkeys(agents, number)}
-        self.fresh_of = {agent: each for agent, each in sorted(fresh_of.items()) if each != self.fresh}
+        self.fresh_of = {agent: seed for agent, seed in sorted(fresh_of.items()) if seed != self.fresh}
 
     def begin_as_new(self, number: int) -> None:
         """Derive the ids of the first messages from this number, for all agents that its program declares."""
         others = {agent: self.fresh_as(agent) for agent in self.adopted if agent not in self.declared}
-        self.fresh, self.fresh_of = number, {agent: each for agent, each in others.items() if each != number}
+        self.fresh = number
+        self.fresh_of = {agent: seed for agent, seed in others.items() if seed != number}
 
     def member(self) -> Member:
-        """As a member of a topology."""
+        """Return its entry for a topology."""
         return Member(
             id=self.id,
             session=self.session,
@@ -207,9 +212,11 @@ class TopologyRecord(msgspec.Struct, kw_only=True):
 
     @property
     def leaving(self) -> str:
-        """Who waits for an epoch to hand agents over, in words; "" if nobody does."""
-        member = next((each for each in self.members if each.leaving or each.releasing), None)
-        return "" if member is None else f"{member.id} {'leaves' if member.leaving else 'hands shards over'}"
+        """Describe a member that needs an epoch for a handover, or return ""."""
+        member = next((member for member in self.members if member.leaving or member.releasing), None)
+        if member is None:
+            return ""
+        return f"{member.id} {'leaves' if member.leaving else 'hands shards over'}"
 
     dismissed: tuple[str, ...] = ()
     """Members without agents that are gone. The next topology needs no rollback for them."""
@@ -230,7 +237,7 @@ class MemberRecord(msgspec.Struct, kw_only=True):
     reported_at: int = 0
     """Wall clock, ns."""
     term: int = 0
-    """Of the leader that took the report."""
+    """The term in which the report was recorded."""
 
 
 class AbortRecord(msgspec.Struct, frozen=True, kw_only=True):
@@ -253,20 +260,20 @@ class EpochRecord(msgspec.Struct, kw_only=True):
     """Wall clock of the leader that started it, ns; part of the manifest."""
     deadline_ns: int
     terms: tuple[int, ...]
-    """Of the leaders that worked on it, in order."""
+    """The terms of the leaders that worked on it, in order."""
     incarnation: int
     topology: int
     members: dict[str, MemberRecord] = {}
-    """Fixed at the start (I7). Emptied for old epochs of large clusters (`trimmed`)."""
+    """Fixed at the start (invariant I7). Emptied for old epochs of large clusters (`trimmed`)."""
     members_count: int = 0
     reported_count: int = 0
     trimmed: bool = False
     elapsed_ns: int = 0
-    """Monotonic time that is known to have passed since the start; a later leader goes on from it."""
+    """Monotonic time known to have passed since the start. A new leader continues from it."""
     previous: str = ""
     """From `SEALED` on: manifest of the epoch sealed before."""
     manifest: str = ""
-    """From `SEALED` on: digest of the manifest; "" again for one that was forsaken."""
+    """From `SEALED` on: the manifest's digest. Reset to "" if the epoch is abandoned."""
     sealed_at: int = 0
     ended_at: int = 0
     took_ns: int = 0
@@ -282,7 +289,7 @@ class EpochRecord(msgspec.Struct, kw_only=True):
     resumed_after: int = 0
     """The newest epoch when some of them were last resumed."""
     retired: bool = False
-    """It was committed, and retention has given it up (`coordinator.ledger.retirement`)."""
+    """It was committed, but retention has released it for deletion (`coordinator.ledger.retirement`)."""
 
     @property
     def kept(self) -> bool:
@@ -326,12 +333,12 @@ class RollbackRecord(msgspec.Struct, kw_only=True):
     epoch: int
     """Epoch that it goes to; 0: the start."""
     manifest: str
-    """Of the epoch; "" for the start."""
+    """The digest of the epoch's manifest, or "" for the initial state."""
     cause: str
     automatic: bool
     state: str = FENCING
     terms: tuple[int, ...]
-    """Of the leaders that worked on it, in order."""
+    """The terms of the leaders that worked on it, in order."""
     topology: int
     fences: dict[str, bool] = {}
     """Store or sink -> it has acknowledged the incarnation."""
@@ -344,8 +351,8 @@ class RollbackRecord(msgspec.Struct, kw_only=True):
     dropped: tuple[str, ...] = ()
     """Agents of the epoch that were given up on purpose."""
     elapsed_ns: int = 0
-    """Time from the start of the epoch to `started_at`, by wall clocks. It is used if no coordinator has measured that time
-    (`coordinator.leader.ages`)."""
+    """Time from the start of the epoch to `started_at`, by wall clocks. It is used if no coordinator has measured that
+    time (`coordinator.leader.ages`)."""
     waited_ns: int = 0
     """Time from when the leader saw that a rollback is needed to its beginning."""
     fenced_ns: int = 0
@@ -360,7 +367,7 @@ class RollbackRecord(msgspec.Struct, kw_only=True):
     why: str = ""
     """Kind of the failure; see `protocol.control.messages.RestoreFailed`."""
     failure: str = ""
-    """In words."""
+    """The error message."""
 
     @property
     def running(self) -> bool:
@@ -374,13 +381,13 @@ class OriginRecord(msgspec.Struct, frozen=True, kw_only=True):
     cluster: str
     epoch: int
     manifest: str
-    """Of the original; this cluster's own is in the epoch's record."""
+    """The digest of the original's manifest. This cluster's own is in the epoch's record."""
     dry_run: bool
     """Effects are not done and sinks are not written to; see `protocol.restore.forks`."""
 
 
 class SavepointRecord(msgspec.Struct, frozen=True, kw_only=True):
-    """A name and what it stands for, until it is taken back."""
+    """The epoch that a savepoint name refers to."""
 
     epoch: int
     """Committed; its record stays (`coordinator.ledger.savepoints`)."""
@@ -398,7 +405,7 @@ class VerdictSpan(msgspec.Struct, frozen=True, kw_only=True):
     until: int
     """Wall clock of the first verdict and of the last, ns."""
     says: str
-    """Of the last epoch."""
+    """The rule's message for the last epoch."""
 
 
 class RuleRecord(msgspec.Struct, kw_only=True):
@@ -410,7 +417,7 @@ class RuleRecord(msgspec.Struct, kw_only=True):
     judged: int = 0
     """Epochs up to this one wait for no verdict."""
     held: int = 0
-    """The last epoch in which it has held."""
+    """The last epoch that satisfied the rule."""
     let_go: int = 0
     """An operator has overruled it up to this epoch."""
     spans: tuple[VerdictSpan, ...] = ()
@@ -427,61 +434,60 @@ class ClientRecord(msgspec.Struct, kw_only=True):
 
 
 class KeyRecord(msgspec.Struct, kw_only=True, omit_defaults=True):
-    """The tokens of one name. Instants are milliseconds of the wall clock."""
+    """The access tokens of one name. Times are wall clock milliseconds."""
 
     grant: Grant | None = None
-    """Of the newest one; None: the name was revoked without having been listed."""
+    """The newest token's grant. None if the name was revoked without having been registered."""
     by: str = ""
     ends: int = 0
-    """Of the one that lasts longest."""
+    """The latest expiry of its valid tokens."""
     void_through: int = 0
-    """Those that were issued up to this instant are revoked."""
+    """Tokens issued up to this time are revoked."""
     revoked_at: int = 0
     remembered: int = 0
-    """Until then a token of this name has not ended, revoked or not."""
+    """The latest expiry of any of its tokens, even revoked ones. The record must be kept until then."""
 
     @property
     def is_revoked(self) -> bool:
-        """Whether all are."""
+        """Whether all of its tokens are revoked."""
         return self.grant is None or self.grant.issued <= self.void_through
 
     def is_good(self, now: int) -> bool:
-        """Whether one of them is."""
+        """Whether any of its tokens is valid."""
         return not self.is_revoked and now < self.ends
 
 
 class Leap(msgspec.Struct, kw_only=True):
-    """`cleancut recover` has let an incarnation go on, from a ledger that may have missed its last changes."""
+    """The numbers that `cleancut recover` skipped when it continued an incarnation from a possibly stale ledger."""
 
     incarnation: int
-    """That of the next rollback. The lost ledger may have used those before it."""
+    """The incarnation of the next rollback. The lost ledger may have used earlier ones."""
     sessions: tuple[int, int]
-    """First and last of those that only the lost ledger may have given out."""
+    """The inclusive range of sessions that only the lost ledger may have assigned."""
     missed: str = ""
-    """A participant that has shown such a change. Then no log of turns counts, and everybody goes back."""
+    """A participant that has proved the ledger stale. If set, no turn log is used, and the cluster rolls back."""
 
 
 class LedgerState(msgspec.Struct, kw_only=True):
-    """All of it. One entry of the log changes it from one consistent value to the next."""
+    """The complete replicated state. Each log entry takes it from one consistent value to the next."""
 
     format: int = LEDGER_FORMAT
     cluster: str
     term: int = 0
-    """Of the newest `LeadCommand`."""
+    """The term of the newest `LeadCommand`."""
     leader: str = ""
     incarnation: int = 1
-    """Only grows (I10)."""
+    """The cluster's generation. Each rollback increases it."""
     base: int = 0
     """Epoch that this incarnation began from; 0: the start."""
     identity: str = ""
-    """What ids and tokens are derived from. "": a build without identities began the cluster, and they are derived from
-    its name."""
+    """The seed of message and step ids. Empty in a cluster that predates identities, which uses its name instead."""
     origin: OriginRecord | None = None
     """None: this cluster is no fork."""
     session: int = 0
     """Newest session given out."""
     membership: int = 0
-    """Changes of who is live and who hosts what."""
+    """A version that increases with every change of liveness or placement."""
     adoptions: dict[str, str] = {}
     """Agent -> live participant that hosts it from the next rollback on."""
     rollbacks: dict[int, RollbackRecord] = {}
@@ -491,7 +497,7 @@ class LedgerState(msgspec.Struct, kw_only=True):
     stopped: str = ""
     """Why there are no automatic rollbacks any more; "" while there are."""
     stopped_at: int = 0
-    """When they were stopped last, by the wall clock; for people only."""
+    """When they were last stopped, by the wall clock. For display only."""
     policy: PolicySettings | None = None
     """None: nobody configured one yet."""
     failures: int = 0
@@ -499,10 +505,10 @@ class LedgerState(msgspec.Struct, kw_only=True):
     participants: dict[str, ParticipantRecord] = {}
     announced: dict[str, AnnouncedRecord] = {}
     announcements: int = 0
-    """Begun so far."""
+    """How many agent list announcements have been started."""
     topology: TopologyRecord = msgspec.field(default_factory=TopologyRecord)
     epoch: int = 0
-    """Newest epoch started; numbers only grow (I10)."""
+    """The newest epoch started. Numbers are never reused (invariant I10)."""
     ended_through: int = 0
     """Every epoch up to this number has ended."""
     committed: int = 0
@@ -516,7 +522,7 @@ class LedgerState(msgspec.Struct, kw_only=True):
     savepoints: dict[str, SavepointRecord] = {}
     """By name."""
     suspended: tuple[SuspendedPart, ...] = ()
-    """Agents whose hosts have left in order, oldest first."""
+    """Agents whose hosts have shut down gracefully, oldest first."""
     moved: dict[str, int] = {}
     """Agent -> newest epoch when it was last resumed by another participant than the one that had left it."""
     retention: Retention | None = None
@@ -524,15 +530,15 @@ class LedgerState(msgspec.Struct, kw_only=True):
     collected_through: int = 0
     """The newest epoch at the last collection."""
     horizon: int = 0
-    """See `protocol.control.messages.EpochCommitted.horizon`."""
+    """An ancestor of all retained epochs. Participants may drop inputs and steps from before it."""
     sharded: tuple[str, ...] = ()
     """Kinds that have ever had shards."""
     renewed: Shards = NO_SHARDS
-    """See `protocol.control.messages.TopologyChanged`."""
+    """Shards that were assigned again without their agents (`protocol.control.messages.TopologyChanged`)."""
     shard_stays: tuple[Stay, ...] = ()
-    """Oldest first."""
+    """The former hosts of shards, oldest first."""
     skipped: tuple[tuple[int, int], ...] = ()
-    """First and last of each run of epochs' numbers that a recovery has left out (`coordinator.ledger.recovery`)."""
+    """Inclusive ranges of epoch numbers that a disaster recovery skipped (`coordinator.ledger.recovery`)."""
     keys: dict[str, KeyRecord] = {}
     """By name."""
     key_changes: int = 0
@@ -542,16 +548,17 @@ class LedgerState(msgspec.Struct, kw_only=True):
     catalogs: dict[int, Catalog] = {}
     """Message catalogs by number, ascending (`coordinator.ledger.catalogs`)."""
     gaps: Gaps = NO_GAPS
+    """Periods in which steps may have run that no effect ledger records."""
     leap: Leap | None = None
-    """Until the next rollback."""
+    """Set from a disaster recovery until the next rollback."""
     replies_unknown_before: int = 0
     """A rollback to an earlier epoch than this may undo answers that only a lost leader knew of."""
     left_out: tuple[LeftOut, ...] = ()
-    """Oldest first."""
+    """Inputs that restores have skipped, oldest first."""
 
     @property
     def next_incarnation(self) -> int:
-        """The one that the next rollback begins."""
+        """The incarnation that the next rollback starts."""
         return self.incarnation + 1 if self.leap is None else self.leap.incarnation
 
     @property
@@ -566,10 +573,10 @@ class LedgerState(msgspec.Struct, kw_only=True):
     @property
     def has_shards(self) -> bool:
         """Whether there have been shards, or are about to be."""
-        return bool(self.sharded) or any(each.hosts for each in self.participants.values())
+        return bool(self.sharded) or any(record.hosts for record in self.participants.values())
 
     def suspended_agents(self) -> tuple[str, ...]:
-        """The agents of all these parts."""
+        """The named agents of all suspended parts."""
         return tuple(agent for part in self.suspended for agent in part.agents)
 
     @property
@@ -584,7 +591,7 @@ class LedgerState(msgspec.Struct, kw_only=True):
 
     @property
     def retention_in_force(self) -> Retention:
-        """The rules that count."""
+        """The configured retention rules, or the default for this cluster."""
         return self.retention or (DEFAULT if self.identity else KEEP_ALL)
 
     @property

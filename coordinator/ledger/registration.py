@@ -1,10 +1,19 @@
-"""Registration: which session a participant gets, and whether it continues from its log of turns.
+"""Assigns sessions, and decides whether a restarted participant resumes from its turn log.
 
-* A process that registers again keeps its session. Another process with the same id gets none until that session has ended.
-* A list of agents that is too long for one entry is announced in parts, before the registration.
-* A lost participant that comes back with its log of turns continues from it, and the others notice nothing. Without a log it
-  waits for a rollback, or begins anew. With a log that its code does not fit, it gets no session, and the log is waited for.
-* Its agents stay its own meanwhile. Another participant that declares them gets a session without them.
+* A process that registers again keeps its session. Another process with the same id must wait until that one ends.
+* An agent list that is too long for one entry is announced in parts, before the registration.
+* A lost participant that returns with its turn log resumes from it, unnoticed by the others. Without a log it waits
+  for a rollback, or starts from scratch. If its code is incompatible with the log (`unfit`), it gets no session, and
+  the cluster waits for compatible code.
+* Meanwhile it still owns its agents. Another participant that declares them gets a session without them.
+
+Stored fields used here:
+
+* `line`: the first session of a lineage, a chain of sessions that resume from one turn log.
+* `fresh`: the seed for the ids of an agent's first messages. It stays the same when work is redone, and changes when
+  a new agent reuses an old name.
+* `leap`: the numbers that a disaster recovery skipped, because the lost ledger may have used them.
+* `stands_in`: set for a recovery worker, which another host runs on behalf of a lost participant.
 """
 
 from __future__ import annotations
@@ -31,7 +40,7 @@ if TYPE_CHECKING:
 
 
 class Registration:
-    """Decides on sessions."""
+    """Applies the announce and register commands."""
 
     def __init__(self, state: LedgerState, participants: Participants, lineage: Lineage) -> None:
         self._state = state
@@ -72,12 +81,12 @@ class Registration:
             known.needs = command.unfit.why
             kept = f"the log of {known.id} has turns that this code cannot go on from: {known.needs}"
             return yes(unfit=f"{kept}. {ways_out_of_unfit(command.unfit.log.line)}")
-        given_up = self._taken_by_others(command)
-        if isinstance(given_up, dict):
-            return given_up
+        excluded = self._taken_by_others(command)
+        if isinstance(excluded, dict):
+            return excluded
         if isinstance(command, RegisterStandbyCommand) or command.shares:
-            given_up |= self._participants.of_lost_members(command.agents, but=command.participant)
-        given_up.update(self._state.suspended_agents())  # it gets them once it has loaded them
+            excluded |= self._participants.of_lost_members(command.agents, but=command.participant)
+        excluded.update(self._state.suspended_agents())  # it gets them once it has loaded them
         resumed = known is not None and known.live
         if resumed:
             assert known is not None
@@ -88,12 +97,11 @@ class Registration:
             record = self._new_session(known, command)
             if record.state == MEMBER:
                 assert known is not None
-                # An agent that it has given away may have no host at this moment, because that host was lost as well. It still
-                # belongs to that host.
-                given_up |= set(command.agents) - set(known.agents)
+                # An agent that it handed over still belongs to its new host, even if that host is lost too.
+                excluded |= set(command.agents) - set(known.agents)
         if resumed and record.state != JOINING:
-            # A running participant does not begin agents that it has given away.
-            given_up |= set(record.declared) - set(record.agents)
+            # A running participant does not recreate agents that it has handed over.
+            excluded |= set(record.declared) - set(record.agents)
         record.address = command.address
         record.declared = tuple(sorted(set(command.agents)))
         record.kinds = tuple(sorted(set(command.kinds)))
@@ -101,14 +109,15 @@ class Registration:
         record.agent_versions = dict(sorted(command.agent_versions.items()))
         record.targets = None if command.targets is None else tuple(sorted(set(command.targets)))
         record.build = command.build
-        record.shared_log, record.stands_in = bool(command.shared_log), command.stands_in or ""
-        stay = [each for each in record.declared if each not in given_up]
-        self._participants.place(record, tuple(sorted({*stay, *record.adopted})))
+        record.shared_log = bool(command.shared_log)
+        record.stands_in = command.stands_in or ""
+        own_agents = [agent for agent in record.declared if agent not in excluded]
+        self._participants.place(record, tuple(sorted({*own_agents, *record.adopted})))
         self._state.announced.pop(command.participant, None)
         return yes(session=record.session, resumed=resumed)
 
     def _refusal(self, known: ParticipantRecord | None, command: RegisterCommand) -> Result | None:
-        """Why this process gets no session."""
+        """Return a refusal if this process may not have a session."""
         if command.incarnation >= self._state.next_incarnation:
             return no(
                 "fenced",
@@ -136,14 +145,16 @@ class Registration:
         state = self._state
         assert state.leap is not None
         first, last = state.leap.sessions
-        lines = () if command.resumes is None else (each.line for each in command.resumes.streams)
-        # Once an epoch has all members, a rollback to it would bring nothing back.
-        knows_session = state.just_recovered and any(first <= each <= last for each in (command.wrote_as or 0, *lines))
+        lines = () if command.resumes is None else (stream.line for stream in command.resumes.streams)
+        # Once an epoch has committed after the recovery, a rollback would bring nothing back.
+        knows_session = state.just_recovered and any(
+            first <= session <= last for session in (command.wrote_as or 0, *lines)
+        )
         return knows_session or command.incarnation > state.incarnation
 
     def _taken_by_others(self, command: RegisterCommand) -> set[str] | Result:
-        """Agents of this participant that others have adopted; a refusal if another participant declares one of them."""
-        found: set[str] = set()
+        """Return the declared agents that others legitimately host, or a refusal if one of them conflicts."""
+        taken: set[str] = set()
         shards = placed_shards(self._state) if self._state.sharded else ()
         for agent in command.agents:
             if agent in shards:
@@ -157,12 +168,12 @@ class Registration:
             other = self._state.participants[host]
             if not (agent in other.adopted or other.stands_in or command.stands_in or command.shares):
                 return no("agent-taken", f"{agent} is hosted by {host}", agent=agent, host=host)
-            found.add(agent)
-        return found
+            taken.add(agent)
+        return taken
 
     def _new_session(self, known: ParticipantRecord | None, command: RegisterCommand) -> ParticipantRecord:
         """Begin a session; `known` is the record of the participant's last one, which has ended."""
-        goes_on = self._goes_on(known, command)
+        resumption = self._goes_on(known, command)
         session = self._state.session + 1
         record = ParticipantRecord(
             id=command.participant,
@@ -174,12 +185,13 @@ class Registration:
             fresh=self._fresh_after(known, session),
             ended=None if known is None or not self._goes_back(known) else known.ended,
         )
-        if goes_on is not None:
+        if resumption is not None:
             assert known is not None
             # It is a member as before. No topology has the new session yet; the next one has it.
             record.state = MEMBER
-            record.line, record.streams = goes_on.line, goes_on.streams
-            record.resumed_from = goes_on.session
+            record.line = resumption.line
+            record.streams = resumption.streams
+            record.resumed_from = resumption.session
             record.resumed = known.resumed
             record.shards = known.shards
             record.fresh = known.fresh
@@ -198,7 +210,7 @@ class Registration:
 
     def _has_again(self, known: ParticipantRecord, command: RegisterCommand) -> tuple[str, ...]:
         """Agents that a lost member had adopted and gets back, because nobody else hosts them or is going to."""
-        member = next((each for each in self._state.topology.members if each.id == known.id), None)
+        member = next((member for member in self._state.topology.members if member.id == known.id), None)
         if member is None or self._state.policy_in_force.recovery == "off":
             return ()  # a rollback took place without it, or none will restore them
         return tuple(
@@ -211,7 +223,7 @@ class Registration:
         )
 
     def _goes_on(self, known: ParticipantRecord | None, command: RegisterCommand) -> Resumption | None:
-        """Where in its log of turns a lost participant continues; None: it cannot."""
+        """Where in its turn log a lost participant continues; None: it cannot."""
         resumption = command.resumes
         if (
             resumption is None
@@ -224,7 +236,7 @@ class Registration:
         return resumption
 
     def _counts(self, known: ParticipantRecord, log: Resumption) -> bool:
-        """Whether this is the log from which a lost member could go on."""
+        """Whether this is the log from which the lost member may resume."""
         return (
             self._participants.may_go_on(known)
             and (log.incarnation, log.line) == (self._state.incarnation, known.line or known.session)
@@ -232,13 +244,13 @@ class Registration:
         )
 
     def _never_began(self, known: ParticipantRecord, command: RegisterCommand) -> bool:
-        """Whether a lost member had only just joined, without agents, and has not begun its shared log. Nobody goes back for it.
+        """Whether a lost member needs no rollback, having just joined without agents and never started its shared log.
 
-        It has taken no input either: that waits for the log, and then for the leader's word (`InputGate.begin`).
+        It cannot have accepted input either: that needs the log and the leader's confirmation (`InputGate.begin`).
         """
         state = self._state
-        member = next((each for each in self._participants.lost_members() if each.id == known.id), None)
-        taken_part = (state.rollback, state.epochs.get(state.committed))
+        member = next((member for member in self._participants.lost_members() if member.id == known.id), None)
+        latest_entries = (state.rollback, state.epochs.get(state.committed))
         return (
             known.shared_log
             and bool(command.shared_log)
@@ -249,29 +261,29 @@ class Registration:
             and not (member.agents or member.shards or known.agents or known.shards or known.resumed)
             and (command.resumes is None or command.resumes.line != known.session)
             and all(
-                each is None or known.id not in each.members or each.members[known.id].session != known.session
-                for each in taken_part
+                entry is None or known.id not in entry.members or entry.members[known.id].session != known.session
+                for entry in latest_entries
             )
         )
 
     def _fresh_after(self, known: ParticipantRecord | None, session: int) -> int:
-        """`Member.fresh` of a new session; `known` is the record of the participant's last one."""
+        """Choose a new session's id seed: the previous one if its agents continue, else the session number."""
         if known is None:
             return 0
         comes_back = self._state.policy_in_force.recovery != "off" if known.state == LOST else known.hands_over
-        # For a lost member the next rollback decides which of its agents begin anew.
-        is_over = known.ended is not None and not self._goes_back(known)
-        return known.fresh if comes_back and not is_over else session
+        # For a lost member, the next rollback decides which of its agents start from scratch.
+        agents_ended = known.ended is not None and not self._goes_back(known)
+        return known.fresh if comes_back and not agents_ended else session
 
     def _goes_back(self, known: ParticipantRecord) -> bool:
-        """It is a lost member, and a host that had adopted an agent of it has left in order."""
+        """Whether it is a lost member, and a host that had adopted one of its agents has left gracefully."""
         return known.ended is not None and any(member.id == known.id for member in self._participants.lost_members())
 
 
 def other_program(
     known: ParticipantRecord, agents: Iterable[str], hosts: Iterable[str], targets: Iterable[str] | None
 ) -> str:
-    """How a program differs from that of a session, so that it cannot be the same member; "": it does not."""
+    """Describe a difference that prevents a program from resuming this session, or return ""."""
     if lacking := sorted({*known.shards.kinds}.difference(hosts)):
         return f"it had shards of the kind {lacking[0]}, which hosts= does not name now"
     if differing := sorted({*known.declared}.symmetric_difference(agents)):
@@ -282,7 +294,7 @@ def other_program(
 
 
 def _is_the_last_log(known: ParticipantRecord, resumption: Resumption) -> bool:
-    """Whether a log is that of the last session. It may name an earlier one, if the last wrote nothing and so changed nothing."""
+    """Whether a log belongs to the last session. It may name an earlier one, if the last session wrote nothing."""
     if known.shared_log:
         # It has one writer at a time, and no older copy.
         return (known.resumed_from or known.session) <= resumption.session <= known.session

@@ -7,16 +7,17 @@ from typing import Any, TypeAlias
 from protocol.errors import UnsupportedVersion
 
 Result: TypeAlias = dict[str, Any]
-"""``{"ok": true, ...}`` or ``{"ok": false, "code": ..., "sentence": ...}``; `coordinator.ledger.ledger` has the codes."""
+"""``{"ok": true, ...}`` or ``{"ok": false, "code": ..., "sentence": ...}``; `coordinator.ledger.ledger` has the
+codes."""
 
 
 def yes(**fields: Any) -> Result:  # noqa: ANN401 - JSON values
-    """The result of what was done."""
+    """Build a success result."""
     return {"ok": True, **fields}
 
 
 def no(code: str, text: str, **fields: Any) -> Result:  # noqa: ANN401 - JSON values
-    """The result of what was refused."""
+    """Build a refusal with an error code and a message."""
     return {"ok": False, "code": code, "sentence": text, **fields}
 
 
@@ -24,7 +25,7 @@ def understood(result_json: str) -> str:
     """Return the result of an entry, unless this build cannot apply it.
 
     Raises:
-        UnsupportedVersion: A newer build wrote the entry. This process ends before it, and has applied everything before.
+        UnsupportedVersion: A newer build wrote the entry. This process must stop, having applied all earlier ones.
     """
     if '"code":"unsupported-version"' in result_json:  # within a text the quotes would be escaped
         raise UnsupportedVersion(

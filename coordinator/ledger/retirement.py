@@ -2,10 +2,10 @@
 
 The entry is all or nothing. If it is refused, the collector's marks are out of date, and nothing is deleted.
 
-Only if the whole store was put back from a backup can an operator have a retired epoch kept again.
+The one exception is `readmit`, which an operator uses after restoring the whole store from a backup.
 
-With each commit the leader tells the *horizon*: an epoch from which all kept ones come. Participants forget input,
-steps and tokens from before it.
+Retiring advances the *horizon*, an ancestor of all retained epochs. The leader announces it with each commit, and
+participants then drop older inputs, step records and idempotency keys.
 """
 
 from __future__ import annotations
@@ -38,18 +38,18 @@ class Retirement:
         return [record for _, record in sorted(self._state.epochs.items()) if record.kept]
 
     def protected(self) -> dict[int, str]:
-        """Epochs that no entry can retire -> why."""
+        """Return the epochs that must not be retired, each with the reason."""
         state = self._state
         return {
             **needed_by_rules(state),
             **{part.epoch: f"it holds suspended agents of {part.participant}" for part in state.suspended},
             state.committed: "it is the newest",
             self._lineage.recovery_epoch: "a crash goes back to it",
-            **{each.epoch: f"it is savepoint {name}" for name, each in sorted(state.savepoints.items())},
+            **{savepoint.epoch: f"it is savepoint {name}" for name, savepoint in sorted(state.savepoints.items())},
         }
 
     def retain(self, command: RetainCommand) -> Result:
-        """Set the rules."""
+        """Set the retention rules."""
         self._state.retention = command.rules
         return yes()
 
@@ -61,30 +61,33 @@ class Retirement:
         if command.rules != state.retention_in_force:
             return no("still-kept", "the rules of retention have changed")
         kept = [record.epoch for record in self.kept()]
-        going = {n for first, last in command.epochs for n in kept[bisect_left(kept, first) : bisect_right(kept, last)]}
+        to_retire = {
+            n for first, last in command.epochs for n in kept[bisect_left(kept, first) : bisect_right(kept, last)]
+        }
         for epoch, why in sorted(self.protected().items()):
-            if epoch in going:
+            if epoch in to_retire:
                 return no("still-kept", f"epoch {epoch} stays: {why}")
-        for epoch in going:
+        for epoch in to_retire:
             state.epochs[epoch].retired = True
         state.retention = command.rules
         state.collected_through = max(state.collected_through, command.through)
-        if going:
+        if to_retire:
             self._move_horizon()
             self._epochs.forget_old()
-        return yes(outcome="retired", count=len(going))
+        return yes(outcome="retired", count=len(to_retire))
 
     def readmit(self, command: ReadmitCommand) -> Result:
-        """Keep an epoch of a backup again, and retire those that were lost with the store. Savepoints wait for their unpin."""
-        state, (first, last) = self._state, command.lost
+        """Make a backup's epoch restorable again, and retire those lost with the store, except savepoints."""
+        state = self._state
+        first, last = command.lost
         known = state.epochs.get(command.epoch)
         if not command.epoch < first <= last == state.committed:
             return no("epoch-committed", f"epoch {state.committed} is the newest: the store is not older than that")
         if known is not None and (known.open or known.manifest != command.manifest):
             return no("not-committed", f"the store has another epoch {command.epoch} than the coordinators have known")
         horizon = state.horizon if command.epoch < state.horizon else None
-        named = {each.epoch for each in state.savepoints.values()}
-        lost = [record for record in self.kept() if record.epoch >= first and record.epoch not in named]
+        pinned = {savepoint.epoch for savepoint in state.savepoints.values()}
+        lost = [record for record in self.kept() if record.epoch >= first and record.epoch not in pinned]
         for record in lost:
             record.retired = True
         readmit(
@@ -99,7 +102,7 @@ class Retirement:
         return yes(epoch=command.epoch, lost=len(lost), steps_forgotten_until=horizon)
 
     def _move_horizon(self) -> None:
-        """Find an epoch from which all kept ones come, and forget where agents ran before it."""
+        """Advance the horizon, and drop the records of where agents ran before it."""
         state = self._state
         oldest = self.kept()[0]
         for incarnation, rollback in sorted(state.rollbacks.items(), reverse=True):
@@ -112,7 +115,7 @@ class Retirement:
             return  # while the first epoch is kept, a rollback to the start finds everything, too
         state.horizon = max(state.horizon, oldest.epoch)
         state.moved = {agent: epoch for agent, epoch in state.moved.items() if epoch >= oldest.epoch}
-        # An agent stays listed without hosts, because only stays of listed agents are noted.
+        # Keep agents even with no hosts left, because former hosts are recorded only for listed agents.
         state.stays = {
             agent: {host: last for host, last in hosts.items() if last >= oldest.incarnation}
             for agent, hosts in state.stays.items()

@@ -1,17 +1,17 @@
 """Rollbacks in the ledger: each begins an incarnation, from an epoch or from the start.
 
-Its record goes ``fencing → restoring → done``, or ends as ``failed`` (a participant cannot take its part) or ``superseded``
-(the next rollback began). Rules:
+A rollback goes ``fencing → restoring → done``, or ends as ``failed`` (a participant cannot restore its snapshot) or
+``superseded`` (the next rollback started). Rules:
 
-* Incarnations only grow, and the number of an epoch is never used again (I10). A rollback aborts started epochs and waits
-  for sealed ones. So what was released for a committed epoch is never rolled back.
-* Its members are sessions (R1): all that are live when it begins, each with the agents that it hosts then.
-* Its restore orders leave when all fences are acknowledged (R2, I23), and its agents run when all members have their parts
-  (I28). The record says how far it is, so a new leader can continue.
-* If a member is lost meanwhile, the rollback cannot be done any more. Its record stays as it is until the next one begins.
-* A deferred one has no members, and is ``superseded`` from the beginning. The leader makes the real one when it can.
+* Incarnations only grow, and epoch numbers are never reused (invariant I10). A rollback aborts started epochs and
+  waits for sealed ones, so outputs that were released for a committed epoch are never rolled back.
+* Its members are the sessions that are live when it starts, each with the agents that it hosts then (R1).
+* `Restore` is sent only once every store and sink has fenced off older incarnations (R2, I23). Agents run only once
+  all members have restored (I28). The record tracks the progress, so a new leader can continue.
+* If a member is lost meanwhile, the rollback cannot complete. Its record is unchanged until the next one starts.
+* A deferred rollback has no members and starts as ``superseded``. The leader runs the real one when it can.
 
-The rules R1 to R5 are checked exhaustively in `tests/model/cut.pml`, processes C and P.
+R1 to R5 are rules that the model `tests/model/cut.pml` checks exhaustively, in its processes C and P.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ class Rollbacks:
         self._lineage = lineage
 
     def in_a_row(self, at: int) -> int:
-        """How many `series` has."""
+        """Count the automatic rollbacks in the policy's window around `at`."""
         return len(self.series(at))
 
     def series(self, at: int) -> list[RollbackRecord]:
@@ -88,11 +88,12 @@ class Rollbacks:
         refusal = self._refusal(command, base)
         if refusal is not None:
             return refusal
-        most = state.policy_in_force.max_rollbacks
-        if command.automatic and most and self.in_a_row(command.at) >= most:
+        limit = state.policy_in_force.max_rollbacks
+        if command.automatic and limit and self.in_a_row(command.at) >= limit:
             seconds = state.policy_in_force.rollback_window_ns / 1e9
-            text = f"{most} rollbacks within {seconds:g} s did not help; the next was for: {command.cause}"
-            state.stopped, state.stopped_at = text[:_SENTENCE_CHARS_MAX], command.at
+            text = f"{limit} rollbacks within {seconds:g} s did not help; the next was for: {command.cause}"
+            state.stopped = text[:_SENTENCE_CHARS_MAX]
+            state.stopped_at = command.at
             return yes(outcome="stopped", sentence=state.stopped)
 
         if (left_out := self._left_out_after(command)) is None:
@@ -100,28 +101,36 @@ class Rollbacks:
             return no("left-out-full", f"{why} while epochs from before those restores are kept")
         state.left_out = left_out
         ran = state.incarnation_begun
-        before = state.rollback
-        if before is not None:
-            before.members = {}
-            if before.running:
-                before.state, before.ended_at = SUPERSEDED, command.at
+        previous = state.rollback
+        if previous is not None:
+            previous.members = {}
+            if previous.running:
+                previous.state = SUPERSEDED
+                previous.ended_at = command.at
         aborted = self._epochs.abort_for_rollback(command.cause, command.at)
         hosts = _hosts_in(state.topology.members)
         members = self._defer(command) if command.deferred else self._place(command)
         if ran:
             placed = hosts if command.deferred else _hosts_in(members)
             note_stays(state.stays, hosts, placed, command.renames, state.incarnation)
-        state.incarnation, state.leap = command.incarnation, None
+        state.incarnation = command.incarnation
+        state.leap = None
         state.base = command.epoch
         if not command.automatic:
             state.stopped = ""
+        if command.deferred:
+            initial_state = SUPERSEDED
+        elif command.fences:
+            initial_state = FENCING
+        else:
+            initial_state = RESTORING
         state.rollbacks[state.incarnation] = RollbackRecord(
             incarnation=state.incarnation,
             epoch=command.epoch,
             manifest="" if base is None else base.manifest,
             cause=command.cause,
             automatic=command.automatic,
-            state=SUPERSEDED if command.deferred else FENCING if command.fences else RESTORING,
+            state=initial_state,
             terms=(command.term,),
             topology=state.topology.version,
             fences=dict.fromkeys(sorted(command.fences), False),
@@ -152,21 +161,25 @@ class Rollbacks:
         return self._participants.all_become_members()
 
     def _defer(self, command: RollbackCommand) -> Sequence[Member]:
-        state, surviving = self._state, self._handovers.surviving(command.epoch)
-        # Once the epoch is on the lineage, nothing tells any more that it does not hold these parts.
+        state = self._state
+        surviving = self._handovers.surviving(command.epoch)
+        # Filter now: once the epoch is on the lineage, nothing shows that it lacks these suspended agents.
         state.suspended = tuple(part for part in state.suspended if part.epoch > command.epoch or part in surviving)
         for record in state.participants.values():
             record.damaged = True  # its log of turns continues an incarnation that is over
         return ()
 
     def _left_out_after(self, command: RollbackCommand) -> tuple[LeftOut, ...] | None:
-        """What is left out from this rollback on. None: that is too much, even without what all kept epochs come after."""
+        """Return the inputs to skip from this rollback on, or None if they exceed the limit.
+
+        Entries that precede all retained epochs are dropped first.
+        """
         state = self._state
         if command.leave_out is msgspec.UNSET:
             return state.left_out
         rules = (*state.left_out, LeftOut(command.incarnation, command.epoch, command.leave_out))
-        oldest = min((each.incarnation for each in state.epochs.values() if each.kept), default=0)
-        while sum(len(each.named) or 1 for each in rules) > LEFT_OUT_KEPT_MAX:
+        oldest = min((record.incarnation for record in state.epochs.values() if record.kept), default=0)
+        while sum(len(rule.named) or 1 for rule in rules) > LEFT_OUT_KEPT_MAX:
             if rules[0].incarnation > oldest:
                 return None
             rules = rules[1:]
@@ -192,26 +205,26 @@ class Rollbacks:
         return None
 
     def _note_over(self, command: RollbackCommand) -> None:
-        """Give another `Member.fresh` to agents that this rollback gives up or renames.
+        """Assign new id seeds (`Member.fresh`) to the agent names that this rollback drops or replaces.
 
-        If such an agent begins anew, its first messages need other ids, because other agents know the old ones. A name that
-        an earlier rollback since the epoch gave up or changed keeps its number. What began under that name is undone, and
-        begins again as the same agent.
+        If such a name is reused, its first messages need new ids, because other agents have seen the old ones. A name
+        that an earlier rollback since the epoch already freed keeps its seed: work under that name is undone, and is
+        redone by the same agent.
         """
         since = self._lineage.rollbacks_since(command.epoch)
-        over = names_over(command).difference(*map(names_over, since))
-        if not over:
+        freed = names_over(command).difference(*map(names_over, since))
+        if not freed:
             return
         for participant in self._participants.all():
-            # If two agents have exchanged their names, the host of one may begin the other, which the epoch does not hold.
-            agents = over.intersection((*participant.declared, *participant.adopted))
+            # If two agents swapped names, the host of one may create the other, which the epoch does not contain.
+            agents = freed.intersection((*participant.declared, *participant.adopted))
             if agents:
                 participant.name_fresh(agents, self._new_number())
 
     def _note_ended(self, epoch: int) -> None:
-        """Do the same for agents that left in order with a host that had adopted them, unless the rollback undoes that.
+        """Assign new id seeds to adopted agents that ended with their host's shutdown, unless that is being undone.
 
-        Also note who has left with an epoch that is undone (`ParticipantRecord.log_waits`).
+        Also mark the participants whose final epoch is undone (`ParticipantRecord.log_waits`).
         """
         for participant in self._participants.all():
             if participant.ended is not None and participant.ended < epoch:
@@ -224,7 +237,7 @@ class Rollbacks:
         self._state.session += 1  # a number that no session has
         return self._state.session
 
-    # --- the way to its end -------------------------------------------------------------------------------------------
+    # --- progress -----------------------------------------------------------------------------------------------------
 
     def fence(self, command: FenceCommand) -> Result:
         """A store or sink has acknowledged the incarnation."""
@@ -249,7 +262,7 @@ class Rollbacks:
         return yes(outcomes=outcomes, state=record.state)
 
     def go_on_without(self, participant: str, at: int) -> bool:
-        """Let a running rollback not wait for a member without agents. False: it has no other member."""
+        """Remove a member without agents from the running rollback. Return False if it is the only member."""
         record = self._state.rollback
         if record is None or not record.running or participant not in record.members:
             return True
@@ -272,11 +285,14 @@ class Rollbacks:
             return no("ended", f"the rollback to incarnation {record.incarnation} is {record.state}")
         record.state = FAILED
         record.ended_at = command.at
-        record.participant, record.session = command.participant, command.session
-        record.why, record.failure = command.why, command.cause
+        record.participant = command.participant
+        record.session = command.session
+        record.why = command.why
+        record.failure = command.cause
         if command.why == "unfit":
             text = f"{command.participant} cannot take its part of epoch {record.epoch}: {command.cause}"
-            self._state.stopped, self._state.stopped_at = text[:_SENTENCE_CHARS_MAX], command.at
+            self._state.stopped = text[:_SENTENCE_CHARS_MAX]
+            self._state.stopped_at = command.at
         return yes(state=record.state)
 
     def _other_incarnation(self) -> Result:

@@ -1,9 +1,11 @@
-"""Users' rules in the ledger: who hosts them, and their verdicts. No coordinator runs a rule.
+"""Records user-defined rules (invariants over an epoch), their hosts and their verdicts. Participants evaluate them.
 
-* A rule comes with the registration of a participant that has it. It goes when the last of its hosts registers without it.
-* Epochs get their verdicts in order. Those that wait for one are kept, and so is the last one in which the rule has held.
-* At a breach that epoch becomes the savepoint ``held-NAME``.
-* Outputs of an epoch may leave when each rule that holds outputs has held in it or in a later one, or was overruled.
+* A rule is added when a participant registers with it, and removed when its last host registers without it.
+* Epochs get their verdicts in order. Those awaiting one are retained, and so is the last one that satisfied the rule.
+* On a violation, that last good epoch becomes the savepoint ``held-NAME``.
+* An epoch's outputs are released once every blocking rule is satisfied by it or a later epoch, or is overruled.
+
+In a `RuleRecord`, `holds` means that the rule blocks outputs, while `held` is the last epoch that satisfied it.
 """
 
 from __future__ import annotations
@@ -25,21 +27,21 @@ if TYPE_CHECKING:
 
 def unjudged(state: LedgerState, rule: RuleRecord) -> list[int]:
     """The newest epochs that wait for a rule's verdict, newest first."""
-    found: list[int] = []
+    epochs: list[int] = []
     for number in range(state.committed, max(rule.judged, state.committed - 10 * RULE_BACKLOG_MAX), -1):
-        if number in state.epochs and state.epochs[number].kept and len(found) < RULE_BACKLOG_MAX:
-            found.append(number)
-    return found
+        if number in state.epochs and state.epochs[number].kept and len(epochs) < RULE_BACKLOG_MAX:
+            epochs.append(number)
+    return epochs
 
 
 def needed_by_rules(state: LedgerState) -> dict[int, str]:
     """Epoch -> why a rule needs it."""
-    found: dict[int, str] = {}
+    reasons: dict[int, str] = {}
     for name, rule in sorted(state.rules.items()):
-        found |= dict.fromkeys(unjudged(state, rule), f"rule {name} has not been asked about it")
+        reasons |= dict.fromkeys(unjudged(state, rule), f"rule {name} has not been asked about it")
         if rule.held:
-            found[rule.held] = f"rule {name} has last held in it"
-    return found
+            reasons[rule.held] = f"rule {name} has last held in it"
+    return reasons
 
 
 class Rules:
@@ -52,20 +54,20 @@ class Rules:
     # --- reading ------------------------------------------------------------------------------------------------------
 
     def live_hosts(self, rule: RuleRecord) -> list[str]:
-        """Those of its hosts that have a session. A stand-in has no rules."""
+        """Return the rule's live hosts. Recovery workers do not count, since they evaluate no rules."""
         records = filter(None, map(self._state.participants.get, rule.hosts))
-        return [each.id for each in records if each.live and not each.stands_in]
+        return [record.id for record in records if record.live and not record.stands_in]
 
     def standing(self, rule: RuleRecord) -> tuple[VerdictState, int, str]:
-        """How a rule stands, the epoch of its newest verdict, and what there is to say."""
+        """Return a rule's current state, the epoch of its newest verdict, and a message."""
         epoch = rule.spans[-1].last if rule.spans else 0
         if not self.live_hosts(rule):
-            last = "".join(f"; last verdict: {each.state}, {each.says}".rstrip(", ") for each in rule.spans[-1:])
+            last = "".join(f"; last verdict: {span.state}, {span.says}".rstrip(", ") for span in rule.spans[-1:])
             return UNKNOWN, epoch, f"it has no host, since {', '.join(rule.hosts[:3])} has gone{last}"
         return (rule.spans[-1].state, epoch, rule.spans[-1].says) if epoch else (UNKNOWN, 0, "it has no verdict yet")
 
     def clearance(self) -> Clearance | None:
-        """How far outputs may leave; None: no rule holds any."""
+        """Return the epoch up to which outputs may be released, or None if no rule blocks outputs."""
         holding = [rule for rule in self._state.rules.values() if rule.holds]
         if not holding or self._state.policy_in_force.durability == "turn":
             return None
@@ -83,22 +85,26 @@ class Rules:
         return None
 
     def declare(self, command: RegisterCommand) -> None:
-        """A new process has these rules, and no others."""
-        state, host, declared = self._state, command.participant, command.rules or {}
+        """Replace the rules that a participant hosts with those of its new registration."""
+        state = self._state
+        host = command.participant
+        declared = command.rules or {}
         for name, holds in sorted(declared.items()):
             # A new rule is asked about the newest epoch, too.
             rule = state.rules.setdefault(name, RuleRecord(judged=max(0, state.committed - 1)))
             # Hosts that have gone are dropped here, since their successors may have other ids.
-            rule.holds, rule.hosts = holds, tuple(sorted({*self.live_hosts(rule), host}))
+            rule.holds = holds
+            rule.hosts = tuple(sorted({*self.live_hosts(rule), host}))
         for name, rule in list(state.rules.items()):
             if name not in declared and host in rule.hosts:
-                rule.hosts = tuple(each for each in rule.hosts if each != host)
+                rule.hosts = tuple(other for other in rule.hosts if other != host)
                 if not rule.hosts:
                     del state.rules[name]
 
     def verdict(self, command: VerdictCommand) -> Result:
-        """Note a verdict. The newest epoch may get another one, unless the rule has held in it."""
-        rule, epoch = self._state.rules.get(command.rule), command.epoch
+        """Record a verdict. The last evaluated epoch may get another one, unless it satisfied the rule."""
+        rule = self._state.rules.get(command.rule)
+        epoch = command.epoch
         if rule is None:
             return _no_rule(command.rule)
         if not max(rule.judged, rule.held + 1) <= epoch <= self._state.committed:
@@ -106,8 +112,10 @@ class Rules:
         span = VerdictSpan(
             state=command.state, first=epoch, last=epoch, since=command.at, until=command.at, says=command.says
         )
-        spans, waiting = list(rule.spans), unjudged(self._state, rule)
+        spans = list(rule.spans)
+        waiting = unjudged(self._state, rule)
         changed = not spans or spans[-1].state != command.state
+        # A repeated verdict replaces the earlier one for this epoch.
         if spans and spans[-1].first == epoch:
             spans.pop()
         elif spans and spans[-1].last == epoch:
@@ -118,7 +126,8 @@ class Rules:
         if spans and spans[-1].state == span.state:
             before = spans.pop()
             span = replace(span, first=before.first, since=before.since)
-        rule.spans, rule.judged = (*spans, span)[-RULE_SPANS_MAX:], epoch
+        rule.spans = (*spans, span)[-RULE_SPANS_MAX:]
+        rule.judged = epoch
         if command.state == HELD:
             rule.held = epoch
         elif command.state == BROKEN and rule.held in self._state.epochs and self._state.epochs[rule.held].kept:

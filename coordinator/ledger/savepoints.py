@@ -1,11 +1,11 @@
 """Savepoints in the ledger: epochs that have a name and are kept.
 
-* A name stands for one epoch until it is taken back; an epoch may have several names. Only a committed epoch gets one.
+* A name refers to one committed epoch until it is unpinned. An epoch may have several names.
 * The epoch's record stays in the ledger, however long the history grows, so that a rollback can go to it.
-* A rollback changes no name. The epochs that it gives up keep theirs, too.
+* A rollback changes no name, even those of the epochs that it discards.
 * A fork begins without names, because it has only one of the original's epochs.
 
-To pin an epoch twice under one name is no error: the first answer may have been lost.
+Pinning an epoch twice under one name is not an error, since the first response may have been lost.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class Savepoints:
         self._derive()
 
     def _derive(self) -> None:
-        """Build what is not part of the dump."""
+        """Rebuild the index of names by epoch."""
         self._names = {}
         for name, record in sorted(self._state.savepoints.items()):
             self._names[record.epoch] = (*self._names.get(record.epoch, ()), name)
@@ -40,7 +40,7 @@ class Savepoints:
     # --- reading ------------------------------------------------------------------------------------------------------
 
     def get(self, name: str) -> SavepointRecord | None:
-        """What a name stands for; None: nothing has it."""
+        """Return the savepoint with this name, or None."""
         return self._state.savepoints.get(name)
 
     def names_of(self, epoch: int) -> tuple[str, ...]:
@@ -55,7 +55,8 @@ class Savepoints:
 
     def pin(self, command: PinCommand) -> Result:
         """Give a committed epoch a name."""
-        state, name = self._state, command.name
+        state = self._state
+        name = command.name
         known = state.savepoints.get(name)
         if known is not None:
             if known.epoch != command.epoch:
@@ -73,14 +74,14 @@ class Savepoints:
         return yes(outcome="pinned", epoch=record.epoch, name=name)
 
     def move(self, name: str, record: SavepointRecord) -> None:
-        """Let a rule's name stand for this kept epoch. There is always room for it."""
+        """Point a rule's automatic savepoint at a retained epoch. The limit on savepoints does not apply."""
         known = self.get(name)
         if known is None or known.epoch != record.epoch:
             self._state.savepoints[name] = record
             self._derive()
 
     def unpin(self, command: UnpinCommand) -> Result:
-        """Take a name back."""
+        """Remove a savepoint."""
         known = self._state.savepoints.pop(command.name, None)
         if known is None:
             return no("unknown", f"there is no savepoint {command.name}")

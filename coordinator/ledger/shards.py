@@ -1,6 +1,6 @@
-"""Who has which shards (`protocol.shards`), when a kind is new and after a rollback.
+"""Assigns shards (fixed groups of a kind's on-demand agents) when a kind is new, and after a rollback.
 
-Each shard of a kind in use is with one member, or in one suspended part. `coordinator.ledger.handovers` moves shards
+Each shard of a kind in use either belongs to one member or is suspended. `coordinator.ledger.handovers` moves shards
 while the cluster runs.
 """
 
@@ -26,9 +26,9 @@ def placed_shards(state: LedgerState) -> Shards:
 
 
 def share_of_shards(free: Shards, record: ParticipantRecord, hosts: Sequence[ParticipantRecord]) -> Shards:
-    """Those of the free shards that one of these hosts lacks for its fair share."""
+    """Return the free shards that `record` needs to reach its fair share among `hosts`."""
     return Shards.union(
-        free.first(kind, fair_share(sum(kind in each.hosts for each in hosts)) - record.shards.count(kind))
+        free.first(kind, fair_share(sum(kind in host.hosts for host in hosts)) - record.shards.count(kind))
         for kind in free.kinds
         if kind in record.hosts
     )
@@ -36,16 +36,18 @@ def share_of_shards(free: Shards, record: ParticipantRecord, hosts: Sequence[Par
 
 def deal_new(state: LedgerState) -> None:
     """Give the shards that nobody has to the members of the next topology. These shards hold no agents."""
-    hosts = [each for _, each in sorted(state.participants.items()) if each.hosts and each.state in (JOINING, MEMBER)]
+    hosts = [
+        record for _, record in sorted(state.participants.items()) if record.hosts and record.state in (JOINING, MEMBER)
+    ]
     known = Shards.all_of(state.sharded)
     state.renewed |= known & _deal(state, hosts)
 
 
 def deal_again(state: LedgerState) -> None:
-    """Place all shards for a rollback. A host that is there keeps its own.
+    """Place all shards for a rollback. A live host keeps its own.
 
     Args:
-        state: With the topology of before, and the agents and suspended parts of after the rollback.
+        state: Has the topology from before the rollback, but the agents and suspended parts from after it.
     """
     if not state.has_shards:
         return
@@ -55,23 +57,24 @@ def deal_again(state: LedgerState) -> None:
         kept = before.get(record.id, NO_SHARDS) & Shards.all_of(record.hosts if record.live else ())
         record.shards = kept.naming(named) if kept else kept
         record.keep_shards()
-    _deal(state, [each for _, each in sorted(state.participants.items()) if each.hosts and each.live])
-    # Even if the incarnation that ends never began: the host may have had them in the one before.
+    _deal(state, [record for _, record in sorted(state.participants.items()) if record.hosts and record.live])
+    # Record former hosts even if the ending incarnation never ran: they may have had the shards in an earlier one.
     for name, shards in before.items():
-        now = state.participants[name].shards if name in state.participants else NO_SHARDS
-        note_stay(state, name, shards - now, state.epoch)
+        current = state.participants[name].shards if name in state.participants else NO_SHARDS
+        note_stay(state, name, shards - current, state.epoch)
 
 
 def note_stay(state: LedgerState, host: str, shards: Shards, epoch: int) -> None:
-    """Remember that shards leave a host, where they may have run after the cut of this epoch."""
+    """Record a former host of shards, whose agents may have run steps there after this epoch."""
     if not shards:
         return
     earlier = (
-        msgspec.structs.replace(each, shards=each.shards - shards) if each.host == host else each
-        for each in state.shard_stays
+        msgspec.structs.replace(stay, shards=stay.shards - shards) if stay.host == host else stay
+        for stay in state.shard_stays
     )
-    stays = [*(each for each in earlier if each.shards), Stay(host, epoch, shards.naming(()))]
+    stays = [*(stay for stay in earlier if stay.shards), Stay(host, epoch, shards.naming(()))]
     if len(stays) > SHARD_STAYS_MAX:
+        # Merge the two oldest entries into one with an unknown host.
         first, second = stays[:2]
         stays[:2] = [Stay("", max(first.epoch, second.epoch), first.shards | second.shards)]
     state.shard_stays = tuple(stays)
@@ -83,15 +86,15 @@ def _deal(state: LedgerState, hosts: Sequence[ParticipantRecord]) -> Shards:
     free = wanted - Shards.union(record.shards for record in hosts) - state.suspended_shards()
     if free:
         state.sharded = tuple(sorted({*state.sharded, *free.kinds}))
-        left = free.naming(_named(state))
+        remaining = free.naming(_named(state))
         for record in hosts:
-            share = share_of_shards(left, record, hosts)
+            share = share_of_shards(remaining, record, hosts)
             record.shards |= share
-            left -= share
+            remaining -= share
     return free
 
 
 def _named(state: LedgerState) -> set[str]:
     """Agents that are placed by name, or will be when their participant is back."""
-    records = (each for each in state.participants.values() if each.state != LEFT and not each.forgotten)
-    return {*state.suspended_agents(), *(agent for each in records for agent in (*each.declared, *each.agents))}
+    records = (record for record in state.participants.values() if record.state != LEFT and not record.forgotten)
+    return {*state.suspended_agents(), *(agent for record in records for agent in (*record.declared, *record.agents))}

@@ -1,8 +1,8 @@
 """Replicated log of the coordinators: pysyncobj 0.3.17, and what it lacks.
 
-The library does elections, commits and replication. Code here has the transport (`transport.py`, `connection.py`, `messages.py`), the rules
-that keep the library from losing acknowledged entries (`guards.py`), pre-vote (`pre_vote.py`), the journal and snapshot on disk (`journal.py`, `snapshot_file.py`),
-and the thread that drives it all (`group.py`). Only `pinned.py` uses the library's private names.
+The library does elections, commits and replication. This package adds the transport (`transport.py`, `connection.py`,
+`messages.py`), guards against losing acknowledged entries (`guards.py`), pre-vote (`pre_vote.py`), durable storage
+(`journal.py`, `snapshot_file.py`) and the driver thread (`group.py`). `pinned.py` wraps the library's private names.
 
 Names are loaded when first used: the library is not imported for ``cleancut --help``.
 """
@@ -39,9 +39,9 @@ _HOMES = {
 
 
 def __getattr__(name: str) -> object:
-    home = _HOMES.get(name)
-    if home is None:
+    module = _HOMES.get(name)
+    if module is None:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     import importlib
 
-    return getattr(importlib.import_module(f"{__name__}.{home}"), name)
+    return getattr(importlib.import_module(f"{__name__}.{module}"), name)

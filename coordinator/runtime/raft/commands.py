@@ -1,8 +1,9 @@
 """Checks entries of the log, and reads them without ever looking up a class.
 
-The library pickles each call of the replicated method, and every coordinator unpickles it. Pickle can run code. So the unpickler here
-resolves no names at all, and an entry must have one of two shapes before it may enter a log. A broken or malicious peer can neither run
-code nor add an entry that raises when it is applied. Such an entry would stop the whole group, and again after each restart.
+The library pickles each call of the replicated method, and every coordinator unpickles it. Pickle can run code. So the
+unpickler here resolves no names at all, and an entry must have one of two shapes before it may enter a log. A broken or
+malicious peer can neither run code nor add an entry that raises when it is applied. Such an entry would stop the whole
+group, and again after each restart.
 """
 
 from __future__ import annotations
@@ -64,22 +65,22 @@ def check_text(command: str) -> None:
     if not command or not command.isascii():
         raise ValueError("a ledger command is non-empty ASCII text")
     if len(command) > COMMAND_BYTES_MAX:
-        raise LimitExceeded(f"a ledger command of {len(command)} bytes; at most {COMMAND_BYTES_MAX} are allowed")
+        raise LimitExceeded(f"a ledger command of {len(command)} bytes exceeds the limit of {COMMAND_BYTES_MAX}")
 
 
 def check_entry(command: bytes) -> None:
     """Check a log entry that comes from a peer.
 
     Raises:
-        MalformedFrame: Neither a no-op nor one call ``apply(text)`` within the limits. The library's entries that change the members are
-            refused, too; see `membership.py` for ours.
+        MalformedFrame: Neither a no-op nor one call ``apply(text)`` within the limits. The library's own membership
+            entries are rejected too; see `membership.py` for ours.
     """
     if command == NO_OP:
         return
     if len(command) > COMMAND_BYTES_MAX + _PICKLED_OVERHEAD_MAX:
-        raise MalformedFrame(f"a log entry of {len(command)} bytes")
+        raise MalformedFrame(f"a log entry of {len(command)} bytes is too large")
     if not command or command[0] != REGULAR:
-        raise MalformedFrame(f"a log entry of kind {command[0] if command else 'nothing'}")
+        raise MalformedFrame(f"a log entry of kind {command[0] if command else 'nothing'} is not allowed")
     match restricted_loads(command[1:]):
         case (0, (str() as text,)) if text.isascii() and len(text) <= COMMAND_BYTES_MAX:
             return

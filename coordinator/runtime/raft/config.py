@@ -29,9 +29,9 @@ class RaftTiming:
     heartbeat: float = 0.05
     """The leader sends at least this often."""
     election_min: float = 0.3
-    """A follower that hears nothing this long (plus a random part) stands for election. Above three heartbeats."""
+    """The minimum election timeout. Must exceed three heartbeats."""
     election_max: float = 0.7
-    """The random part ends here. A wide range makes split votes rare; median failover is about 1 s."""
+    """The maximum election timeout. A wide range makes split votes rare; median failover is about 1 s."""
     leader_fallback: float = 0.6
     """A leader that hears no quorum for this long stops leading. So there are two leaders for at most this long."""
     connection: float = 1.0
@@ -93,7 +93,7 @@ def split_address(setting: str, address: str) -> tuple[str, int]:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TlsFiles:
-    """Where this coordinator's side of the cluster's certificates lies (`coordinator.certificates` makes them)."""
+    """The paths of this coordinator's TLS files, which `coordinator.certificates` creates."""
 
     ca: Path
     """Certificate of the cluster's own authority; nobody else's certificate is accepted."""
@@ -110,13 +110,13 @@ class RaftConfig:
     id: CoordinatorId
     """This coordinator."""
     cluster: ClusterName
-    """Name of the cluster. It is in the journal, the snapshot and the first frame of each connection, so that folders and peers of another
-    cluster are refused."""
+    """Name of the cluster. It is in the journal, the snapshot and the first frame of each connection, so that folders
+    and peers of another cluster are refused."""
     folder: Path
-    """Journal, snapshot and lock live here; made if missing. Belongs to exactly one coordinator for ever."""
+    """Journal, snapshot and lock live here; made if missing. Belongs to exactly one coordinator forever."""
     peers: Mapping[CoordinatorId, str] = field(default_factory=dict)
     """The other coordinators' Raft addresses, ``host:port``. Empty: a group of one, which opens no port at all.
-    They found the group, and their addresses may change at a restart. Later the log says who belongs to it."""
+    They are the initial members, and may change addresses at a restart. Later, the log defines the membership."""
     seats: Mapping[str, Seat] = field(default_factory=dict)
     """All addresses of this coordinator and its peers. The first change of the group writes them into the log."""
     listen: str = "127.0.0.1:0"
@@ -125,14 +125,14 @@ class RaftConfig:
     """Required as soon as there are peers."""
     timing: RaftTiming = TIMINGS["normal"]
     rejoin: bool = False
-    """Start with an empty folder in a group that is running, because the old folder is lost. Without it an empty folder means a new
-    group. It has no effect on a folder that is not empty, so it may stay set."""
+    """Start with an empty folder in a group that is running, because the old folder is lost. Without it an empty folder
+    means a new group. It has no effect on a folder that is not empty, so it may stay set."""
     join: bool = False
-    """This coordinator is no founder: it has no seat until a leader's log gives it one."""
+    """This coordinator joins an existing group, and is not a member until the leader's log adds it."""
     compact_entries: int = 5000
     """The journal is compacted into a snapshot once it holds more entries than this."""
     compact_seconds: float = 300.0
-    """... or this long after the last time, when anything was applied since."""
+    """The journal is also compacted at this interval, if anything was applied."""
 
     def __post_init__(self) -> None:
         check_name("coordinator", self.id)
@@ -157,7 +157,7 @@ class RaftConfig:
             raise ConfigError("compact_seconds", "must be above 0 s")
 
     def seat(self, name: str, logged: Seat) -> Seat:
-        """A member's seat, with the addresses that count here: the settings' for a founder, else the log's."""
+        """Resolve a member's addresses: from the settings for an initial member, otherwise from the log."""
         if logged.added or not (name in self.seats or name in self.peers):
             return logged
         named = self.seats.get(name) or Seat(raft=self.peers[CoordinatorId(name)])

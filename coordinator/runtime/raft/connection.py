@@ -1,4 +1,4 @@
-"""One TLS connection between two coordinators: hello, frames, signs of life. It knows nothing of Raft."""
+"""One TLS connection between two coordinators: handshake, framing and keepalives. It knows nothing of Raft."""
 
 from __future__ import annotations
 
@@ -33,11 +33,11 @@ class ConnectionOwner(Protocol):
     cluster: str
 
     def refusal(self, name: str, connection: Connection) -> str:
-        """Why not to talk to the coordinator at the other end; "": it is admitted."""
+        """Return the reason to reject this peer, or "" to accept it."""
         ...
 
     def members_version(self) -> int:
-        """What to say in the hello."""
+        """Return the membership version to send in the hello."""
         ...
 
     def connection_opened(self, connection: Connection) -> None:
@@ -49,7 +49,7 @@ class ConnectionOwner(Protocol):
         ...
 
     def is_rejoining(self) -> bool:
-        """What to say in the hello."""
+        """Whether this coordinator is catching up after losing its data."""
         ...
 
     def frame_received(self, connection: Connection, body: bytes) -> None:
@@ -97,7 +97,7 @@ class Connection(asyncio.Protocol):
             if self._dialled is not None and self._certified != self._dialled:
                 raise RemoteProtocolError(f"{self._dialled}'s address shows the certificate of {self._certified!a}")
         except SnapshotError as error:
-            # In order, so that the peer's handshake ends too, and it can tell who has hung up.
+            # Close gracefully, so that the peer completes its handshake and can report who disconnected.
             self._reason = str(error)
             transport.close()
             return
@@ -153,7 +153,7 @@ class Connection(asyncio.Protocol):
         self._transport.write(data)
 
     def say_alive(self) -> None:
-        """A frame that only says that this side is there."""
+        """Send a keepalive frame."""
         self.write(ALIVE_FRAME)
 
     def abort(self, reason: str) -> None:
@@ -178,7 +178,7 @@ class Connection(asyncio.Protocol):
         self.write(encode_frame(hello))
 
     def _refuse_version(self, version: int) -> None:
-        """Answer the hello and end in order, so that the peer can tell its operator the reason, too."""
+        """Answer the hello and close gracefully, so that the peer can report the version mismatch too."""
         assert self._transport is not None
         assert self._certified is not None
         peer = coordinator_id(self._certified)
@@ -196,7 +196,8 @@ class Connection(asyncio.Protocol):
             raise MalformedFrame(f"the peer belongs to cluster {hello.cluster[:80]!a}")
         if hello.source != self._certified or hello.target != self._owner.id:
             raise RemoteProtocolError(
-                f"{self._certified!a} claims to be {hello.source[:80]!a} and to want {hello.target[:80]!a}"
+                f"identity mismatch at {self._owner.id}: the holder of certificate {self._certified!a} "
+                f"claims to be {hello.source[:80]!a} connecting to {hello.target[:80]!a}"
             )
         self.peer_members = hello.members or 0
         if refusal := self._owner.refusal(hello.source, self):

@@ -1,29 +1,30 @@
 """`RaftGroup`: one coordinator's replicated log, for the service's event loop.
 
 Threads:
-    The library, the state machine and the connections run in a thread of their own, with a loop of their own. So a service that stalls
-    still sends heartbeats. The service uses only this class, from its own loop.
+    The library, the state machine and the connections run in a thread of their own, with a loop of their own. So a
+    service that stalls still sends heartbeats. The service uses only this class, from its own loop.
 
     ``apply``, ``snapshot`` and ``restore`` are called **in the Raft thread**. ``on_applied``, ``on_restored``,
-    ``on_leadership`` callbacks and the results of `submit` and `barrier` arrive **in the service's loop**, in exactly the
-    order in which they happened. So the service reads state in one of two ways:
+    ``on_leadership`` callbacks and the results of `submit` and `barrier` arrive **in the service's loop**, in exactly
+    the order in which they happened. So the service reads state in one of two ways:
 
-    * It keeps a second state machine, feeds it from ``on_applied`` and ``on_restored``, and reads that one freely. The same commands in
-      the same order give the same state. When `submit` or `barrier` returns, the second one has those commands, too.
+    * It keeps a second state machine, feeds it from ``on_applied`` and ``on_restored``, and reads that one freely. The
+      same commands in the same order give the same state. When `submit` or `barrier` returns, the second one has those
+      commands, too.
     * Or it has `read` call a function in the Raft thread between two commands.
 
 Durability:
-    After each tick the journal is synced. Then messages are sent, and then results and callbacks are delivered. So nobody is ever told
-    something that a crash could undo. Only a leader's new entries leave earlier (`Replica.flush`).
+    Each tick syncs the journal, then sends messages, then delivers results and callbacks. So nothing is ever
+    acknowledged that a crash could undo. Only a leader's new entries are sent earlier (`Replica.flush`).
 
 A full disk:
-    The Raft thread waits in its write, and is silent meanwhile. The others elect a new leader, so the service is told at once that it
-    does not lead any more. Otherwise it would keep its participants until the new leader declares them lost.
+    The Raft thread blocks in its write, and the others elect a new leader. The service is notified immediately that
+    it no longer leads. Otherwise it would keep its participants until the new leader declared them lost.
 
 Failure:
     An exception in a tick, a journal that cannot be written or a state machine that cannot restore ends the group:
     ticking stops, connections close, everything submitted becomes `Unreachable`, and ``on_fatal`` is called in the
-    service's loop. The process must exit then; the files are right, a restart goes on from them.
+    service's loop. The process must then exit. The files stay consistent, so a restart resumes from them.
 """
 
 from __future__ import annotations
@@ -71,7 +72,7 @@ READY_TICK_AGE_SECONDS: Final = 1.0
 STOP_SECONDS: Final = 10.0
 
 _CERTAINLY_NOT_APPLIED: Final = {
-    FAIL_REASON.QUEUE_FULL: ("queue-full", "too many commands wait already"),
+    FAIL_REASON.QUEUE_FULL: ("queue-full", "too many commands are already queued"),
     FAIL_REASON.MISSING_LEADER: ("no-leader", "no leader is known at the moment"),
     FAIL_REASON.DISCARDED: ("discarded", "another leader's command took its place in the log"),
     FAIL_REASON.NOT_LEADER: ("not-leader", "the leader changed before it took the command"),
@@ -91,7 +92,7 @@ class _View:
 
 
 class RaftGroup:
-    """See the module.
+    """Runs this coordinator's Raft replica in a thread, and exposes it to the service's event loop.
 
     Args:
         config: Checked settings.
@@ -127,7 +128,7 @@ class RaftGroup:
         self._core: _Core | None = None
         self._view = _View()
         self.members = Members(seats=dict(config.seats))
-        """The group as this coordinator's log has it, with the addresses that count here."""
+        """The membership according to this coordinator's log, with resolved addresses."""
         self.removed = False
         """Whether this coordinator was removed from the group. That is final."""
         self._numbers = itertools.count(1)
@@ -155,8 +156,9 @@ class RaftGroup:
         self._core = await started
 
     async def stop(self) -> None:
-        """Leave: what was submitted and not answered becomes `Unreachable`. Idempotent."""
-        core, thread = self._core, self._thread
+        """Stop the Raft thread. Pending submissions raise `Unreachable`. Idempotent."""
+        core = self._core
+        thread = self._thread
         if core is not None and thread is not None and thread.is_alive():
             core.call(core.stop)
             core.space.may_wait = False
@@ -183,7 +185,7 @@ class RaftGroup:
             Refused: Certainly not applied, now or later. ``code``: queue-full, no-leader, discarded, not-leader,
                 request-denied, stopped, disk-full.
             Unreachable: It may have been, or still be, applied. Retry with the same id.
-            LimitExceeded, ValueError: Never a command.
+            LimitExceeded, ValueError: The command is invalid.
         """
         check_text(command)
         return await self._propose(command, timeout)
@@ -191,7 +193,7 @@ class RaftGroup:
     async def barrier(self, timeout: float = 5.0) -> None:
         """Return once this coordinator's state holds everything that was committed when `barrier` was called.
 
-        A linearizable read is a barrier, then a read. A leader that is cut off cannot pass one.
+        A linearizable read is a barrier, then a read. A partitioned leader cannot pass one.
 
         Raises:
             Refused, Unreachable: No such point was reached; do not answer from the state.
@@ -220,7 +222,7 @@ class RaftGroup:
         return await future
 
     async def change(self, name: str, seat: Seat | None) -> None:
-        """As the leader, let a coordinator join with this seat, or leave. Returns when that is committed; the rest goes by itself.
+        """As the leader, add a coordinator, or remove it if `seat` is None. Returns once the first phase commits.
 
         Raises:
             Refused: See `Membership`; or ``no-raft-port``.
@@ -240,7 +242,8 @@ class RaftGroup:
     def is_leader(self) -> bool:
         """Whether this coordinator leads, as far as it can know, and its state holds all that was committed before.
 
-        There may already be a newer leader, for at most `leader_fallback`. So act through `submit`: it succeeds only at the real one.
+        There may already be a newer leader, for at most `leader_fallback`. So act through `submit`: it succeeds only at
+        the real one.
         """
         view = self._view
         fresh = time.monotonic() - view.ticked_at < self.config.timing.leader_fallback
@@ -289,7 +292,7 @@ class RaftGroup:
         return leader
 
     def status(self) -> dict[str, Any]:
-        """Numbers for people and metrics; safe to call at any time."""
+        """Return figures for the status API and metrics. Safe to call at any time."""
         core = self._core
         status: dict[str, Any] = {
             "id": self.config.id,
@@ -315,9 +318,9 @@ class RaftGroup:
     async def _propose(self, command: str, timeout: float) -> str:
         core = self._running_core()
         if why := core.space.lacking:
-            raise Refused("disk-full", f"this coordinator's journal waits for room ({why})")
+            raise Refused("disk-full", f"this coordinator's journal is waiting for disk space ({why})")
         if len(self._submitted) >= RAFT_SUBMITTED_MAX:
-            raise Refused("queue-full", "too many commands wait already")
+            raise Refused("queue-full", "too many commands are already queued")
         number = next(self._numbers)
         future: asyncio.Future[tuple[str | None, int]] = asyncio.get_running_loop().create_future()
         self._submitted[number] = future
@@ -383,7 +386,7 @@ class RaftGroup:
         try:
             self._service_loop.call_soon_threadsafe(_call_all, deliveries)
         except RuntimeError:
-            logger.debug("the service's loop is closed; nobody is left to tell")
+            logger.debug("dropping Raft callbacks, because the service's event loop is closed")
 
 
 class _Core:
@@ -474,7 +477,7 @@ class _Core:
     # In this thread.
 
     def stop(self) -> None:
-        """End in order."""
+        """Shut down gracefully."""
         if not self._ended.done():
             self._ended.set_result(None)
 
@@ -482,7 +485,7 @@ class _Core:
         """End because the state may be incomplete. There is no tick, sync or message after this."""
         if self._ended.done():
             return
-        # An operator can mend a disk, and needs a sentence. Anything else is a bug, and needs a traceback.
+        # A disk error needs only a message for the operator. Anything else is a bug, and needs a traceback.
         trace = None if isinstance(error, StoreError) else error
         logger.critical("coordinator %s: Raft ends: %s", self._config.id, error, exc_info=trace)
         self._ended.set_result(None)
@@ -536,7 +539,7 @@ class _Core:
         try:
             self._replica.doTick(0.0)
             self._replica.store.check()
-            synced = self.transport.flush()
+            synced = self.transport.flush()  # before any delivery, so that the service sees only durable results
             self.transport.follow()
             if self._resigned:
                 self._resigned = False
@@ -550,14 +553,15 @@ class _Core:
             self.fail(error)
             return
         if self._deliveries:
-            deliveries, self._deliveries = self._deliveries, []
+            deliveries = self._deliveries
+            self._deliveries = []
             self._group._post(deliveries)  # noqa: SLF001
         if synced and not self._replica.otherNodes:
-            self.tick_soon()  # The entry is durable now. In a group of one no acknowledgement will cause the next tick.
+            self.tick_soon()  # In a group of one, no acknowledgement will trigger the tick that commits the entry.
         self._idle = self._loop.call_later(IDLE_TICK_SECONDS, self._tick)
 
     def _resign(self) -> None:
-        """A write waits for room. The library may be in the middle of a step, so it steps down only after that."""
+        """Give up leadership while a write waits for disk space. The library steps down after its current tick."""
         if not (self._config.peers if self._replica is None else self._replica.otherNodes):
             return
         self._resigned = True
@@ -584,17 +588,18 @@ class _Core:
             self._members = members
             seats = {name: self._config.seat(name, seat) for name, seat in members.seats.items()}
             self._group.members = replace(members, seats=seats or dict(self._config.seats))
-        # A newcomer may read of an earlier coordinator with its id.
+        # While catching up, a new member may replay the removal of an earlier coordinator with its id.
         self._group.removed = replica.membership.role == "leaving" and not replica.journal.rejoining
         if self._raw_leads and not raw_leads:
-            # The next leader decides about these commands. The library would let their callers wait for ever.
+            # The next leader decides about these commands. The library would let their callers wait forever.
             for number in list(self._proposed):
                 self._answered(number, None, FAIL_REASON.LEADER_CHANGED)
         self._raw_leads = raw_leads
         if leads != self._led or (leads and term != self._told_term):
             if leads and self._led:
                 self.deliver(partial(self._group._leadership_changed, False, self._told_term))  # noqa: FBT003, SLF001
-            self._led, self._told_term = leads, term
+            self._led = leads
+            self._told_term = term
             self.deliver(partial(self._group._leadership_changed, leads, term))  # noqa: SLF001
         if (old.leader, old.ready) != (new.leader, new.ready):
             self.deliver(self._group._changed.set)  # noqa: SLF001

@@ -1,29 +1,29 @@
-"""Rules around the library's messages that make it keep what it acknowledged.
+"""Filters between pysyncobj and the network that fix its Raft bugs.
 
-pysyncobj 0.3.17 as it comes loses committed commands; `simulations/components/raft` shows it within a few dozen seeds. These rules stand between the
-library and the network, and each says what it mends. The library still does elections, commits and replication.
+Unmodified, pysyncobj 0.3.17 loses committed commands; `simulations/components/raft` shows it within a few dozen seeds.
+The library still does elections, commits and replication. Each rule fixes one problem:
 
-1. *Truncation.* The library's follower deletes everything behind the start of an append, also entries that agree with it. So it
-   forgets entries that it has acknowledged. Here entries that the log has already are first taken out of the append. If nothing remains
-   and the log is longer, the rest of the log is kept, and only the verified part is acknowledged.
+1. *Truncation.* The library's follower deletes everything after the start of an append, even matching entries that
+   it has acknowledged. Here, entries that the log already has are first removed from the append. If none remain and
+   the log is longer, its tail is kept, and only the verified part is acknowledged.
    (Raft, figure 2: "delete the existing entry and all that follow it" only *if an existing entry conflicts*.)
-2. *Livelock.* A follower that rejects an append gives a hint where its log ends. With several appends under way the hints overwrite
-   each other, so a follower with a conflicting tail may never catch up. Here the hint is the end of the committed part, which always
-   agrees.
-3. *Rewinding.* In the library an old acknowledgement moves the leader's next entry for a follower back, so that entries are sent
-   again. Here it does not.
-4. *Snapshots* keep the log behind them; see `snapshot_file.py`. They commit nothing. With each piece the library's follower would commit
-   its own log up to the leader's commit index, although nobody has compared the two logs.
-5. *Terms.* The library's acknowledgements have no term. A late one could count in a later leadership of the same coordinator, after the
-   follower's log has changed. Here they have a term, and count only in it.
-6. *Signs of life.* The library's followers do not answer pieces of a snapshot. So a leader that sends a large one to its only live
-   follower hears nothing and steps down. Here followers answer.
-7. *Rejoining.* A coordinator that comes back with an empty folder has forgotten votes and entries that others have counted. It neither
-   votes nor stands for election until it has applied everything that a leader has committed in its own term. The leader forgets what it
-   had acknowledged. (Raft has no such rule: there, a server that lost its disk is another server.) This is safe: an entry that was
-   committed with its help is in the log of every leader that can be elected without its vote, and that leader has committed it by the time
-   it answers the new connection.
-8. *Pre-vote.* A coordinator that hears nothing does not unseat a leader that the others hear; see `pre_vote.py`.
+2. *Livelock.* A follower that rejects an append hints where its log ends. With several appends in flight the hints
+   overwrite each other, so a follower with a conflicting tail may never catch up. Here the hint is the end of the
+   committed prefix, which always matches.
+3. *Rewinding.* In the library, an old acknowledgement moves a follower's next index back, so that entries are resent.
+   Here it does not.
+4. *Snapshots* keep the entries that follow them (`snapshot_file.py`), and commit nothing. On each piece, the library's
+   follower would commit its own log up to the leader's commit index, without the logs having been compared.
+5. *Terms.* The library's acknowledgements have no term. A late one could count in a later term of the same leader,
+   after the follower's log has changed. Here they carry a term, and count only in it.
+6. *Keepalives.* The library's followers do not answer snapshot pieces, so a leader that sends a large snapshot to its
+   only live follower steps down. Here followers answer.
+7. *Rejoining.* A coordinator that returns with an empty folder has lost votes and entries that others have counted.
+   It neither votes nor stands for election until it has applied everything that a leader has committed in its own
+   term, and the leader discards its earlier acknowledgements. (In plain Raft, it would be a different server.) This
+   is safe: an entry committed with its help is in the log of every leader that can be elected without its vote, and
+   that leader has committed it by the time it answers the new connection.
+8. *Pre-vote.* An isolated coordinator does not depose a leader that the others can reach; see `pre_vote.py`.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class Guards:
         raft: The library's object.
         store: Its snapshot store; None only around a library that has its own (simulations).
         pre_vote: Takes the messages of rule 8.
-        membership: Follows the log, and hears who keeps up.
+        membership: Is notified of log changes and of acknowledgements.
     """
 
     def __init__(self, raft: Any, store: SnapshotStore | None, pre_vote: PreVote, membership: Membership) -> None:  # noqa: ANN401 - the library is untyped
@@ -95,7 +95,7 @@ class Guards:
         return []
 
     def connected(self, node: Any, *, rejoining: bool) -> None:  # noqa: ANN401 - the library is untyped
-        """A connection is up, before the library hears of it."""
+        """Handle a new connection. Call this before notifying the library."""
         if rejoining:
             pinned.forget_match(self._raft, node)
             self._membership.acknowledged(node.id, 0, rejoining=True)
@@ -109,7 +109,7 @@ class Guards:
         return self._term_at(commit) == term
 
     def outgoing(self, message: Message) -> Message:
-        """The message as it is to leave."""
+        """Apply the rules to an outgoing message."""
         if message["type"] != "next_node_idx":
             return message
         self._answered = True
@@ -151,8 +151,9 @@ class Guards:
         return [{**alive, "term": self._raft.raftCurrentTerm}]
 
     def _trim(self, message: Message) -> Message:
-        """Rule 1. Afterwards the append begins behind everything that the log and it have in common."""
-        index, term = message["prevLogIdx"], message["prevLogTerm"]
+        """Rule 1: rewrite an append so that it starts after the entries that the log already has."""
+        index = message["prevLogIdx"]
+        term = message["prevLogTerm"]
         entries: list[Entry] = list(message["entries"])
         for position, entry in enumerate(entries):
             if index is None or entry[1] != index + 1 + position:
@@ -163,18 +164,20 @@ class Guards:
         for _, entry_index, entry_term in entries:
             if self._term_at(entry_index) != entry_term:
                 break
-            index, term = entry_index, entry_term
+            index = entry_index
+            term = entry_term
             common += 1
         del entries[:common]
         self.counts["trimmed"] += common > 0
         trimmed = {**message, "prevLogIdx": index, "prevLogTerm": term, "entries": entries}
         last = pinned.log_of(self._raft)[-1]
         if not entries and last[1] > index:
-            # The rest of the log may be newer than this append, or may conflict with the leader's log. Nobody knows, so it is neither
-            # deleted nor acknowledged nor committed.
+            # The log's tail may be newer than this append, or may conflict with the leader's log. Since that is
+            # unknown, it is neither deleted, acknowledged nor committed.
             self._verified = index
             self.counts["kept_tail"] += 1
-            trimmed["prevLogIdx"], trimmed["prevLogTerm"] = last[1], last[2]
+            trimmed["prevLogIdx"] = last[1]
+            trimmed["prevLogTerm"] = last[2]
             trimmed["commit_index"] = min(message["commit_index"], index)
         return trimmed
 
@@ -182,16 +185,16 @@ class Guards:
         if message["term"] != self._raft.raftCurrentTerm:
             self.counts["stale_ack"] += 1  # Rule 5.
             return
-        following = pinned.next_index_of(self._raft)
-        before = following.get(node)
+        next_index = pinned.next_index_of(self._raft)
+        before = next_index.get(node)
         if before is None:
-            return  # It is no member any more, or this coordinator has never led.
+            return  # It is no longer a member, or this coordinator has never led.
         deliver(message)
         is_acknowledgement = message["success"] and not message["reset"]
         if is_acknowledgement:
             self._membership.acknowledged(node.id, message["next_node_idx"] - 1, rejoining="rejoining" in message)
-        if is_acknowledgement and following[node] < before:
-            following[node] = before  # Rule 3.
+        if is_acknowledgement and next_index[node] < before:
+            next_index[node] = before  # Rule 3.
             self.counts["rewind_stopped"] += 1
 
     def _term_at(self, index: int) -> int | None:

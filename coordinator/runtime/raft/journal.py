@@ -1,9 +1,9 @@
 """The log on disk: one append-only file of checksummed batches.
 
 Theory of operation:
-    New entries, cut-off entries, term and vote must be durable before the process vouches for them. They go into the next *batch*. `sync`
-    writes the batch and calls fdatasync once, and the transport's messages wait for it (`transport.flush`). So one fdatasync is enough for
-    everything that happened in a tick.
+    Appends, truncations, term and vote must be durable before the process acknowledges them. They go into the next
+    *batch*. `sync` writes the batch and calls fdatasync once, and outgoing messages wait for it (`transport.flush`).
+    So one fdatasync covers everything that happened in a tick.
 
     A batch says "from index `keep` on, the log is these entries" and repeats term, vote and commit index. Truncating
     the log is therefore also an append; nothing that was synced is ever overwritten in place. Compaction writes a new
@@ -17,9 +17,9 @@ What a damaged file means (`_load`):
     * A last batch that is complete and wrong is corruption as well: entries in it may have been acknowledged.
     Our batches hold no sector of zeros: entries are pickled ASCII.
 
-    After a failed write or fdatasync nothing is known about the file any more: Linux marks the failed pages clean, and a
-    second fdatasync "succeeds" (Rebello et al., ATC 2020). So the whole journal is written to a new file (I18). If that may not wait
-    for the disk, the journal is *poisoned*: every later call raises, nothing more is acknowledged, and the process ends.
+    After a failed write or fdatasync the file's state is unknown: Linux marks the failed pages clean, and a second
+    fdatasync "succeeds" (Rebello et al., ATC 2020). So the whole journal is written to a new file (invariant I18). If
+    the write may not wait for the disk, the journal is *poisoned*: every later sync raises, and the process exits.
 
 Differences from the library's `FileJournal`: that one has no checksum and never calls fsync; it empties the file before
 it rewrites it; unreadable term and vote count as "never voted".
@@ -61,16 +61,17 @@ _SECTOR: Final = 512
 
 
 class CorruptJournal(StoreError):
-    """The journal is damaged. This coordinator must not start, because it may have lost entries that it acknowledged."""
+    """The journal is damaged. This coordinator must not start, since it may have lost acknowledged entries."""
 
     def __init__(self, where: str, offset: int, reason: str) -> None:
         self.offset = offset
         super().__init__(
             "open",
             where,
-            f"damaged at byte {offset}: {reason}. This coordinator may have acknowledged what it can no longer read, so "
-            "it does not start. Check the disk; put the whole folder back as it was (never an older copy: that forgets "
-            "votes and acknowledged entries), or empty it and start with --rejoin while the others are up. The other coordinators go on without this one as long as they are a quorum",
+            f"damaged at byte {offset}: {reason}. This coordinator may have lost acknowledged entries, so it does not "
+            "start. Check the disk. Restore the whole folder exactly as it was (never an older copy: that forgets "
+            "votes and acknowledged entries), or empty it and start with --rejoin while the others are up. The other "
+            "coordinators continue without this one as long as they have a quorum",
         )
 
 
@@ -82,7 +83,7 @@ class FilesToRead(FolderFiles):
     """For reading the journal of a process that may be running."""
 
     def truncate(self, name: str, size: int) -> None:
-        """An incomplete end stays: that process may be writing it."""
+        """Do nothing, because that process may still be writing the incomplete tail."""
 
 
 class _Batch(NamedTuple):
@@ -182,7 +183,7 @@ def _looks_torn(data: bytes, offset: int) -> bool:
     return False
 
 
-# It has the methods of the library's `Journal`, but no base: a program that runs alone starts without the library.
+# Duck-types the library's `Journal` without inheriting, so that a standalone program need not import the library.
 class DurableJournal:
     """The library's journal, in a file that survives power loss and notices damage.
 
@@ -190,8 +191,8 @@ class DurableJournal:
 
     Args:
         files: The coordinator's folder.
-        identity: Cluster and coordinator: written into a new file, and compared with an old one. Its ``members`` are the founders;
-            an old file keeps its own.
+        identity: Cluster and coordinator, written into a new file and checked against an existing one. Its
+            ``members`` are the initial members; an existing file keeps its own.
         where: The file's full path, for messages.
 
     Raises:
@@ -204,9 +205,10 @@ class DurableJournal:
         self._where = where
         self._head = _encode_head(identity)
         self.identity = identity
-        """As the file has it."""
+        """The identity stored in the file."""
         self._entries: list[Entry] = []
-        self._term, self._commit = 0, 1
+        self._term = 0
+        self._commit = 1
         self._vote: str | None = None
         self._rejoining = False
         self._unsynced_from: int | None = None
@@ -260,7 +262,7 @@ class DurableJournal:
         return len(self._entries)
 
     def _destroy(self) -> None:
-        """The library's last call. It does not sync: nobody was told of what is not durable."""
+        """Close the files. No sync is needed, since nothing unsynced was acknowledged."""
         self._files.close()
 
     def onOneSecondTimer(self) -> None:  # noqa: N802 - the library's name
@@ -275,8 +277,9 @@ class DurableJournal:
         return self._commit
 
     def setCurrentTerm(self, term: int, vote: str | None) -> None:  # noqa: N802 - the library's name
-        """Remember term and vote; durable after `sync`, so before any message that tells of them."""
-        self._term, self._vote = term, vote
+        """Set term and vote. `sync` makes them durable before any message reveals them."""
+        self._term = term
+        self._vote = vote
         self._hard_state_dirty = True
 
     def getCurrentTerm(self) -> int:  # noqa: N802 - the library's name
@@ -352,7 +355,7 @@ class DurableJournal:
         if self._rewrite_due or self._mostly_garbage():
             self._rewrite()
         else:
-            self._rewrite_due = True  # it stays so if this fails
+            self._rewrite_due = True  # if the append fails, the file's state is unknown and it must be rewritten
             self._append()
 
     def _append(self) -> None:
@@ -389,7 +392,9 @@ class DurableJournal:
                 offset = batch.end
                 batches += 1
         except (ValueError, struct.error) as error:
-            raise CorruptJournal(self._where, offset, f"a batch verifies, and is none of ours ({error})") from None
+            raise CorruptJournal(
+                self._where, offset, f"a batch has a valid checksum but invalid content ({error})"
+            ) from None
         if not batches:
             # Header and first batch come into being with one rename, so a file always has both.
             raise CorruptJournal(self._where, offset, "the first batch is unreadable")
@@ -419,17 +424,21 @@ class DurableJournal:
                 self._where,
                 f"this folder belongs to {describe(owner)}, the configuration says {describe(identity)}",
             )
-        self.identity, self._head = owner, data[:end]
+        self.identity = owner
+        self._head = data[:end]
         return end
 
     def _replay(self, batch: _Batch, offset: int) -> None:
         if self._entries:
-            first, last = self._entries[0][1], self._entries[-1][1]
+            first = self._entries[0][1]
+            last = self._entries[-1][1]
             if not first <= batch.keep <= last + 1:
                 raise CorruptJournal(self._where, offset, f"entry {batch.keep} does not follow entry {last}")
             del self._entries[batch.keep - first :]
         self._entries.extend((command, batch.keep + k, term) for k, (command, term) in enumerate(batch.entries))
-        self._term, self._vote, self._commit = batch.term, batch.vote, batch.commit
+        self._term = batch.term
+        self._vote = batch.vote
+        self._commit = batch.commit
         self._rejoining = batch.rejoining
 
     def _check_torn(self, data: bytes, offset: int) -> None:

@@ -1,23 +1,24 @@
-"""Changes the members of a running group, one at a time. The library's own way to do that stays off.
+"""Single-server membership changes for a running Raft group. The library's own mechanism is disabled.
 
-An entry of the log names all members. Each coordinator goes by the newest such entry that it has, committed or not, and so
-by an older one again if that entry is cut off. Without one it goes by its snapshot, and else by the group's founders.
+A membership entry lists all members, each with a `Seat` (addresses and role). A coordinator uses the newest such entry
+in its log, committed or not, and reverts to an older one if that is truncated. Without one it uses its snapshot, or
+else the initial members.
 
-1. *One voter at a time.* Then each majority of the old voters meets each majority of the new ones. So a leader begins a
-   change only when the one before is committed.
-2. *An entry of its own term first.* A leader cannot see a change that an earlier leader has begun with a minority. Two such
-   changes of the same group may have majorities that do not meet. Once the leader has committed an entry of its own term,
-   the unseen change can win no election any more.
-3. *A newcomer counts only when it has caught up.* It is `joining` until then: it gets the log, and is in no majority.
+1. *One voter at a time*, so that old and new majorities always overlap. A leader starts a change only when the
+   previous one is committed.
+2. *An entry of its own term first.* A leader cannot see a change that an earlier leader replicated to a minority, and
+   two such changes may have disjoint majorities. Once the leader has committed an entry of its own term, the unseen
+   change can no longer win an election.
+3. *A new member votes only once it has caught up.* Until then it is `joining`, and only receives the log.
 4. *No change costs the quorum.* A voter is removed only if most of the remaining ones keep up with the leader.
 5. *A leader does not remove itself.* It steps down, and the next one does it.
-6. *A coordinator hears that it is `leaving` only when that is committed.* It never stands for election after that. If it heard
-   earlier and the leader died, its longer log would also keep it from voting for those who need its vote.
-7. *A stranger is heard if it knows a later version of the group.* A coordinator that was down for long may know none of
-   today's members. One that was removed meanwhile knows only an earlier version, so nobody listens to it.
-8. *A removal revokes the certificates of that id.* A removed coordinator could lie about its version, or wait until its id is
-   used again. So the group counts the removals of each id, and a certificate names the count at which it was made: its
-   generation. That needs no clock and no list of keys, and one that was down for long still accepts the id's next holder.
+6. *A coordinator learns that it is `leaving` only once that is committed.* It never stands for election after that.
+   If it learned earlier and the leader died, its longer log would also stop it voting for those who need its vote.
+7. *An unknown peer is accepted if it has a later membership version.* A coordinator that was down for long may know
+   none of the current members. A removed one has only an earlier version, so it is rejected.
+8. *A removal revokes that id's certificates.* A removed coordinator could lie about its version, or wait until its
+   id is reused. So the group counts each id's removals, and a certificate carries the count at its creation: its
+   generation. This needs no clock or key list, and a long-absent member still accepts the id's next holder.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ class Membership:
         raft: The `Replica`.
         founders: The group before any change. A newcomer does not know it, and has no seats here.
         contacts: The other coordinators that its settings name.
-        timing: Clocks.
+        timing: The Raft timeouts.
     """
 
     def __init__(self, raft: Any, founders: Members, contacts: Collection[str], timing: RaftTiming) -> None:  # noqa: ANN401 - the library is untyped
@@ -59,20 +60,20 @@ class Membership:
         self._timing = timing
         self.current = founders
         self._index = 0
-        """Of the entry that `current` comes from; 0: it is older than the log."""
+        """The index of the entry that `current` comes from, or 0 if it predates the log."""
         self._read = (0, 0)
-        """Index and term of the last entry that was looked at."""
+        """The index and term of the last entry scanned."""
         self._told: tuple[Members, bool, int] | None = None
         self._told_at = 0.0
-        """When the library was last told of the members. Followers need a moment to answer after that."""
+        """When the library's member list was last updated. Followers need time to respond after that."""
         self._goal = (-math.inf, 0)
-        """A moment ago, and the commit index then. Whoever has that entry keeps up."""
+        """A recent time and the commit index then. A follower that has that entry is keeping up."""
         self._kept_up: dict[str, tuple[int, float]] = {}
         """Id -> term and time of its last acknowledgement that has reached the goal."""
 
     @property
     def role(self) -> str | None:
-        """This coordinator's; None: it has no seat."""
+        """This coordinator's role, or None if it is not a member."""
         seat = self.current.seats.get(self._me)
         return None if seat is None else seat.role
 
@@ -95,29 +96,33 @@ class Membership:
         return generation < self.current.removals.get(name, 0)
 
     def follow(self) -> None:
-        """Go by what the log says now. Call this whenever it may have changed."""
-        raft, (index, term) = self._raft, self._read
-        log, read = pinned.log_of(raft), pinned.entry_at(raft, index)
+        """Update the membership from the log. Call this whenever the log may have changed."""
+        raft = self._raft
+        index, term = self._read
+        log = pinned.log_of(raft)
+        read = pinned.entry_at(raft, index)
         if read is not None and read[2] == term:
-            found = newest_in(log[index - log[0][1] + 1 :]) or (self._index, self.current)
+            newest = newest_in(log[index - log[0][1] + 1 :]) or (self._index, self.current)
         else:
-            found = newest_in(log[:]) or (0, raft.store.members or self._founders)
-        self._index, self.current = found
+            newest = newest_in(log[:]) or (0, raft.store.members or self._founders)
+        self._index, self.current = newest
         self._read = log[-1][1:]
-        if self._told != (state := (self.current, self.is_committed, raft.raftCurrentTerm)):
-            self._told, self._told_at = state, pinned.now()
+        state = (self.current, self.is_committed, raft.raftCurrentTerm)
+        if self._told != state:
+            self._told = state
+            self._told_at = pinned.now()
             voters = [name for name in self.current.having("voter") if name != self._me]
             pinned.set_members(raft, voters, self._listeners())
 
     def _listeners(self) -> list[str]:
-        """Those who get the log and do not count (rules 3 and 6)."""
+        """Return the non-voting members that receive the log (rules 3 and 6)."""
         leaving = self.current.having("leaving") if self.is_committed else []
         return [name for name in (*self.current.having("joining"), *leaving) if name != self._me]
 
     # As a leader.
 
     def acknowledged(self, name: str, index: int, *, rejoining: bool) -> None:
-        """A follower has the log up to this entry. While it is rejoining it gives no vote, so it does not keep up."""
+        """Record a follower's acknowledgement. A rejoining one cannot vote, so it does not count as keeping up."""
         if rejoining:
             self._kept_up.pop(name, None)
         elif index >= max(self._goal[1], self._index):
@@ -131,19 +136,19 @@ class Membership:
         """
         self._demand_turn()
         seats = self.current.seats
-        had = seats.get(name)
-        if had is not None and had.role != "leaving":
-            if (had.raft, had.http) == (seat.raft, seat.http):
+        existing = seats.get(name)
+        if existing is not None and existing.role != "leaving":
+            if (existing.raft, existing.http) == (seat.raft, seat.http):
                 return
-            raise Refused("exists", f"{name} is in the group already, at {had.http}; remove it first")
+            raise Refused("exists", f"{name} is in the group already, at {existing.http}; remove it first")
         if leaving := self.current.having("leaving"):
             raise Refused("changing", f"{leaving[0]} is being removed")
         if joining := self.current.having("joining"):
             raise Refused("one-at-a-time", f"{joining[0]} has not caught up yet; start it, or remove it")
         if len(seats) >= COORDINATORS_MAX:
-            raise Refused("too-many", f"at most {COORDINATORS_MAX} coordinators form a group; remove one first")
-        for other, each in seats.items():
-            if taken := {seat.raft, seat.http} & {each.raft, each.http}:
+            raise Refused("too-many", f"a group can have at most {COORDINATORS_MAX} coordinators; remove one first")
+        for other, other_seat in seats.items():
+            if taken := {seat.raft, seat.http} & {other_seat.raft, other_seat.http}:
                 raise Refused("exists", f"{min(taken)} is an address of {other}")
         self._append(name, replace(seat, role="joining", added=True))
 
@@ -157,10 +162,10 @@ class Membership:
         seat = self.current.seats.get(name)
         if seat is None or seat.role == "leaving":
             return
-        staying = [each for each in self.current.having("voter") if each != name]
+        staying = [voter for voter in self.current.having("voter") if voter != name]
         if not staying:
             raise Refused("last-coordinator", f"{name} is the only coordinator that votes; add another one first")
-        behind = [each for each in staying if not self._keeps_up(each)]
+        behind = [voter for voter in staying if not self._keeps_up(voter)]
         if seat.role == "voter" and 2 * len(behind) >= len(staying):  # Rule 4.
             if pinned.now() - self._told_at < self._timing.leader_fallback:
                 raise Refused("changing", "the coordinators have yet to answer")
@@ -173,9 +178,10 @@ class Membership:
         self._append(name, replace(seat, role="leaving"))
 
     def advance(self) -> None:
-        """After each tick: let a newcomer vote that has caught up, and drop a seat whose coordinator knows that it leaves."""
+        """After each tick: promote a new member that has caught up, or drop one that knows it is leaving."""
         self.follow()
-        raft, now = self._raft, pinned.now()
+        raft = self._raft
+        now = pinned.now()
         if now - self._goal[0] > self._timing.election_min:
             self._goal = now, raft.raftCommitIndex
         if not self.current.version or not self._has_turn():
@@ -191,7 +197,7 @@ class Membership:
                     return
 
     def _has_turn(self) -> bool:
-        """Rules 1 and 2."""
+        """Whether this leader may start a change (rules 1 and 2)."""
         return self.is_committed and bool(self._raft.leads)
 
     def _demand_turn(self) -> None:

@@ -1,8 +1,8 @@
 """Messages between two coordinators: msgpack with a fixed set of shapes, never pickle.
 
-A frame is ``u32 length | msgpack``; length 0 is a sign of life. The first frame of each connection is a `Hello`. The others are the
-library's messages and those of `pre_vote.py`, which are dictionaries; the classes here only check them. The library can send one huge entry in pieces. That is not
-supported, because commands are far smaller than a batch.
+A frame is ``u32 length | msgpack``; length 0 is a keepalive. The first frame of each connection is a `Hello`. The
+others are dictionaries from the library or from `pre_vote.py`; the classes here only validate them. The library can
+split a huge entry into pieces. That is not supported, because commands are far smaller than a batch.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class Hello(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     rejoining: bool = False
     """The source has lost its folder. Its earlier acknowledgements do not count any more."""
     members: Counter | msgspec.UnsetType = msgspec.UNSET
-    """The version of the group that the source knows. Left out while it is 0, so that an older release can read the hello."""
+    """The source's membership version. Omitted while 0, so that an older release can read the hello."""
 
 
 class _RequestVote(msgspec.Struct, tag_field="type", tag="request_vote", forbid_unknown_fields=True):
@@ -117,7 +117,7 @@ def encode_frame(message: dict[str, Any] | Hello) -> bytes:
     """
     body = _encoder.encode(message)
     if len(body) > RAFT_FRAME_BYTES_MAX:
-        raise LimitExceeded(f"a frame of {len(body)} bytes to another coordinator")
+        raise LimitExceeded(f"a frame of {len(body)} bytes to another coordinator exceeds the size limit")
     return LENGTH.pack(len(body)) + body
 
 
@@ -130,7 +130,7 @@ def frame_length(header: bytes | bytearray, *, known: bool) -> int:
     length: int = LENGTH.unpack_from(header)[0]
     limit = RAFT_FRAME_BYTES_MAX if known else RAFT_HELLO_BYTES_MAX
     if length > limit:
-        raise MalformedFrame(f"a frame of {length} bytes; at most {limit} are taken")
+        raise MalformedFrame(f"a frame of {length} bytes exceeds the limit of {limit}")
     return length
 
 
@@ -171,7 +171,7 @@ def decode_message(body: bytes) -> dict[str, Any]:
 def _check_response(message: _ApplyCommandResponse) -> None:
     failed = message.error is not msgspec.UNSET and message.error is not None
     if not failed and msgspec.UNSET in (message.log_idx, message.log_term):
-        raise MalformedFrame("an answer without outcome")
+        raise MalformedFrame("a command response has neither an error nor a log position")
 
 
 def _check_append(message: _AppendEntries) -> None:

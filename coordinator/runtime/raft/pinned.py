@@ -1,7 +1,7 @@
 """The only module that uses pysyncobj's private names.
 
-It fits pysyncobj 0.3.17 and no other version. Before an upgrade, read this folder again, and run the simulations (`simulations/components/raft`)
-with the new library. Importing this module
+It works only with pysyncobj 0.3.17. Before an upgrade, review this package and run `simulations/components/raft` with
+the new library. Importing this module
 
 * refuses any other version, and ``python -O`` (the library validates with ``assert``; so do we);
 * makes the library take a ready-made journal object where it expects a file name;
@@ -113,7 +113,8 @@ def forget_match(raft: Any, node: Member) -> None:  # noqa: ANN401 - the library
 
 def set_members(raft: Any, voters: Iterable[str], listeners: Iterable[str]) -> None:  # noqa: ANN401 - the library is untyped
     """Name the other coordinators that count for a majority, and those that only get the log."""
-    voting, listening = set(map(Member, voters)), set(map(Member, listeners))
+    voting = set(map(Member, voters))
+    listening = set(map(Member, listeners))
     before = raft.otherNodes | raft.readonlyNodes
     raft._SyncObj__otherNodes, raft._SyncObj__readonlyNodes = voting, listening  # noqa: SLF001 - pinned
     for node in before - voting - listening:
@@ -121,12 +122,13 @@ def set_members(raft: Any, voters: Iterable[str], listeners: Iterable[str]) -> N
         match_index_of(raft).pop(node, None)
         raft.store.cancelTransmisstion(node)
     for node in (voting | listening) - before:
-        next_index_of(raft)[node], match_index_of(raft)[node] = log_of(raft)[-1][1] + 1, 0
+        next_index_of(raft)[node] = log_of(raft)[-1][1] + 1
+        match_index_of(raft)[node] = 0
         raft._SyncObj__lastResponseTime[node] = now()  # noqa: SLF001 - pinned
 
 
 def set_leaders_commit(raft: Any, index: int) -> None:  # noqa: ANN401 - the library is untyped
-    """Say how far a follower has to apply before it is ready. This commits nothing."""
+    """Set the index that a follower must apply before it is ready. This commits nothing."""
     raft._SyncObj__leaderCommitIndex = index  # noqa: SLF001 - pinned
 
 
@@ -147,7 +149,7 @@ def election_is_due(raft: Any) -> bool:  # noqa: ANN401 - the library is untyped
 
 @contextlib.contextmanager
 def no_election(raft: Any) -> Iterator[None]:  # noqa: ANN401 - the library is untyped
-    """A tick inside this begins no election, also if the timer runs out meanwhile."""
+    """Prevent ticks in this block from starting an election, even if the timer expires."""
     deadline = raft._SyncObj__raftElectionDeadline  # noqa: SLF001 - pinned
     hold_election(raft, math.inf)
     try:
@@ -157,7 +159,7 @@ def no_election(raft: Any) -> Iterator[None]:  # noqa: ANN401 - the library is u
 
 
 def give_up_on_leader(raft: Any) -> None:  # noqa: ANN401 - the library is untyped
-    """Forget the leader, fail the commands that were passed on to it, and set the election timer anew."""
+    """Forget the leader, fail the commands that were forwarded to it, and reset the election timer."""
     hold_election(raft, raft._SyncObj__generateRaftTimeout())  # noqa: SLF001 - pinned
     raft._SyncObj__raftLeader = None  # noqa: SLF001 - pinned
     raft._SyncObj__onLeaderChanged()  # noqa: SLF001 - pinned
@@ -190,7 +192,7 @@ def load_snapshot(raft: Any, *, present: bool) -> None:  # noqa: ANN401 - the li
 
 
 def forget_callbacks(raft: Any) -> None:  # noqa: ANN401 - the library is untyped
-    """Drop callbacks of entries that a snapshot has covered. The library would keep them for ever and never call them."""
+    """Drop the callbacks of entries that a snapshot has covered, which the library would leak."""
     waiting = raft._SyncObj__commandsWaitingCommit  # noqa: SLF001 - pinned
     for index in [index for index in waiting if index <= raft.raftLastApplied]:
         del waiting[index]

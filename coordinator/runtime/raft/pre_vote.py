@@ -1,8 +1,9 @@
 """Pre-vote: a coordinator stands for election only when a majority has said that it would win.
 
-In the library, a follower that hears no leader raises its term and asks for votes, and the higher term unseats the leader. So one
-coordinator with a bad link causes election after election. Here it first asks, without a new term. The others say yes only if they
-hear no leader either. A yes promises nothing and is not stored: the election that follows is the library's, with all its rules.
+In the library, a follower that hears no leader raises its term and asks for votes, and the higher term unseats the
+leader. So one coordinator with a bad link causes election after election. Here it first asks, without a new term. The
+others say yes only if they hear no leader either. A yes promises nothing and is not stored: the election that follows
+is the library's, with all its rules.
 """
 
 from __future__ import annotations
@@ -19,12 +20,12 @@ if TYPE_CHECKING:
 
 
 class PreVote:
-    """One coordinator's side of it.
+    """Requests and grants pre-votes for one coordinator.
 
     Args:
         raft: The library's object.
         send: Sends a message to another coordinator.
-        timing: Clocks.
+        timing: The Raft timeouts.
     """
 
     def __init__(self, raft: Any, send: Callable[[Any, dict[str, Any]], object], timing: RaftTiming) -> None:  # noqa: ANN401 - the library is untyped
@@ -61,7 +62,7 @@ class PreVote:
         """The answer to a ``pre_vote``: a yes, or nothing."""
         raft = self._raft
         if message["term"] > raft.raftCurrentTerm:
-            # The asker was cut off in the middle of an election. It takes no entries of an older term, so it would stay out for ever.
+            # The sender was partitioned during an election. It rejects older terms, so it could otherwise never rejoin.
             pinned.enter_term(raft, message["term"])
         _, index, term = pinned.log_of(raft)[-1]
         behind = (message["last_log_term"], message["last_log_index"]) < (term, index)
@@ -79,7 +80,7 @@ class PreVote:
         return self._asked_in is not None and 2 * (len(self._agreed) + 1) > len(self._raft.otherNodes) + 1
 
     def _has_leader_besides(self, asker: Any) -> bool:  # noqa: ANN401 - the library is untyped
-        """A leader that asks has stepped down, however lately it was heard."""
+        """Whether a leader other than `asker` is live. A leader that requests a pre-vote has stepped down."""
         if self._raft._isLeader():  # noqa: SLF001 - the library's own name
             return True
         leader = self._raft._getLeader()  # noqa: SLF001 - the library's own name
@@ -90,7 +91,8 @@ class PreVote:
         raft = self._raft
         pinned.give_up_on_leader(raft)
         self._round += 1
-        self._asked_in, self._agreed = raft.raftCurrentTerm, set()
+        self._asked_in = raft.raftCurrentTerm
+        self._agreed = set()
         _, index, term = pinned.log_of(raft)[-1]
         question = {"type": "pre_vote", "term": self._asked_in, "round": self._round}
         for node in raft.otherNodes:

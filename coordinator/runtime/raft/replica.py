@@ -1,6 +1,7 @@
-"""One coordinator's replica: the library's object, with journal, snapshot store and guards around it. It does no I/O itself.
+"""One coordinator's Raft replica: pysyncobj's object with our journal, snapshot store and guards. I/O is injected.
 
-The real driver (`group.py`) and the simulated one (`simulations/components/raft`) build the same `Replica`. Only files, transport and clock differ.
+The real driver (`group.py`) and the simulated one (`simulations/components/raft`) build the same `Replica`. Only files,
+transport and clock differ.
 """
 
 from __future__ import annotations
@@ -52,15 +53,15 @@ class Replica(SyncObj):  # type: ignore[misc] # the library is untyped
         cluster: The cluster's name.
         files: The coordinator's folder.
         transport: Carries the library's messages; calls `guards`.
-        timing: Clocks.
+        timing: The Raft timeouts.
         apply: The state machine: one command, all or nothing, deterministic; gives a result for the submitter.
         snapshot: Its whole state as text, a function of the commands applied.
         restore: The inverse.
-        applied: Told of each command and result, in order.
+        applied: Called with each command and its result, in order.
         now: Seconds, monotonic.
         compact_entries: See `RaftConfig`.
         compact_seconds: See `RaftConfig`.
-        batch_bytes: Entries in one append, about.
+        batch_bytes: The approximate size limit of one append.
         where: The folder, for messages.
         rejoin: See `RaftConfig`.
         join: See `RaftConfig`.
@@ -94,10 +95,10 @@ class Replica(SyncObj):  # type: ignore[misc] # the library is untyped
     ) -> None:
         identity = identity_of(coordinator, cluster, () if join else members)
         self.journal = DurableJournal(files, identity, f"{where}/journal")
-        found = read_snapshot(files, identity, f"{where}/snapshot")
-        if (rejoin or join) and self.journal.is_new and found is None:
+        stored_snapshot = read_snapshot(files, identity, f"{where}/snapshot")
+        if (rejoin or join) and self.journal.is_new and stored_snapshot is None:
             self.journal.rejoining = True
-        align(self.journal, found, f"{where}/snapshot")
+        align(self.journal, stored_snapshot, f"{where}/snapshot")
         self.store = SnapshotStore(files, identity, take=snapshot, restore=restore, now=now, log=self.journal)
         self._hold_seconds = 2 * timing.election_max
         self._timing = timing
@@ -123,28 +124,29 @@ class Replica(SyncObj):  # type: ignore[misc] # the library is untyped
         self.membership = Membership(self, founders, members, timing)
         self.guards = Guards(self, self.store, self._pre_vote, self.membership)
         pinned.set_serializer(self, self.store)
-        pinned.load_snapshot(self, present=found is not None)
+        pinned.load_snapshot(self, present=stored_snapshot is not None)
         self.store.check()
-        if found is not None and self.raftLastApplied != found.last[1]:
-            raise CorruptSnapshot(f"{where}/snapshot", "the library did not take it")
+        if stored_snapshot is not None and self.raftLastApplied != stored_snapshot.last[1]:
+            raise CorruptSnapshot(f"{where}/snapshot", "pysyncobj did not load it")
         self.membership.follow()
         if names and names != list(members) and not self.membership.current.version:
             raise StoreError(
                 "open",
                 f"{where}/journal",
                 f"this folder belongs to {describe(self.journal.identity)}, the configuration says "
-                f"{describe(identity_of(coordinator, cluster, members))}; start it with the peers that it had, and change "
-                "the group with `cleancut coordinators add` and `remove`",
+                f"{describe(identity_of(coordinator, cluster, members))}; start it with the peers that it had, and "
+                "change the group with `cleancut coordinators add` and `remove`",
             )
 
     @replicated  # type: ignore[untyped-decorator] # the library is untyped
     def apply(self, command: str) -> str:
         """The one replicated method. Runs on every coordinator for every committed command; never raises.
 
-        The library would try an entry that raises again for ever, on every coordinator and after every restart, and the group would stand
-        still. Two exceptions are still raised. MemoryError happens in this process alone, and a restart applies the entry properly.
-        UnsupportedVersion means that newer coordinators understand the entry: if this replica skipped it, its state would differ from
-        theirs. So it stops before the entry until it has a newer build.
+        The library would try an entry that raises again forever, on every coordinator and after every restart, and the
+        group would stand still. Two exceptions are still raised. MemoryError happens in this process alone, and a
+        restart applies the entry properly. UnsupportedVersion means that newer coordinators understand the entry: if
+        this replica skipped it, its state would differ from theirs. So it stops before the entry until it has a newer
+        build.
         """
         if command == BARRIER:
             return ""
@@ -159,9 +161,9 @@ class Replica(SyncObj):  # type: ignore[misc] # the library is untyped
         return result
 
     def doTick(self, timeToWait: float = 0.0) -> None:  # noqa: N802, N803 - the library's names
-        """The library's tick. It has an election in it only after a pre-vote, and only for a voter that is not rejoining."""
+        """Run the library's tick. Only a caught-up voter may start an election, and only after a pre-vote."""
         if self.conf.raftMinTimeout != self._timing.election_min and self.membership.peers:
-            for name, seconds in _timeouts(self._timing).items():  # It was alone, and has company now.
+            for name, seconds in _timeouts(self._timing).items():  # The group of one has grown.
                 setattr(self.conf, name, seconds)
         if self.membership.role == "voter" and not self.journal.rejoining:
             self._pre_vote.tick(partial(super().doTick, timeToWait))
@@ -174,11 +176,11 @@ class Replica(SyncObj):  # type: ignore[misc] # the library is untyped
         self.membership.advance()
 
     def flush(self, send: Callable[[], None]) -> bool:
-        """Make the journal durable, and have the queued messages sent. Returns whether there was anything to write.
+        """Sync the journal and send the queued messages. Return whether there was anything to write.
 
-        A leader sends new entries first, so that the followers' disks work beside its own (Ongaro's thesis, section 10.2.1).
-        That promises nothing: it reads their answers, and counts its own copy, only after this call. If it crashes
-        meanwhile, it never leads in this term again. Votes and acknowledgements leave after the sync.
+        A leader sends new entries first, so that the followers write in parallel (Ongaro's thesis, section 10.2.1).
+        That is safe, since it reads their responses and counts its own copy only after this call. If it crashes
+        meanwhile, it never leads in this term again. Votes and acknowledgements are sent after the sync.
 
         Raises:
             JournalPoisoned: This process must end.

@@ -1,4 +1,4 @@
-"""Who belongs to a group of coordinators, as its log and its snapshots say it. Importing this module is cheap."""
+"""The membership of a Raft group, as stored in its log and snapshots. Importing this module is cheap."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from coordinator.config import COORDINATORS_MAX
 from protocol.errors import MalformedFrame
 
 MEMBERS: Final = b"\x04"
-"""Begins an entry that names the members. The library has no such kind, so it replicates the entry and applies nothing."""
+"""The prefix of a membership entry. The library does not know it, so it replicates the entry without applying it."""
 
 
 class Seat(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
-    """One coordinator's place in the group."""
+    """One member's addresses and role."""
 
     raft: str = ""
     http: str = ""
@@ -28,7 +28,7 @@ class Members(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     """The whole group."""
 
     version: Annotated[int, msgspec.Meta(ge=0)] = 0
-    """Changes so far. 0: the group is as its settings have founded it."""
+    """The number of changes so far. 0 means the initial membership from the settings."""
     seats: Annotated[dict[str, Seat], msgspec.Meta(max_length=COORDINATORS_MAX)] = {}
     removals: dict[str, int] = {}
     """Id -> how often it was removed. Its certificates of a lower generation are revoked."""
@@ -42,7 +42,7 @@ class Members(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
         seats = {**self.seats, name: seat}
         return Members(
             version=self.version + 1,
-            seats={key: each for key, each in sorted(seats.items()) if each},
+            seats={key: member for key, member in sorted(seats.items()) if member},
             removals=self.removals if seat else {**self.removals, name: self.removals.get(name, 0) + 1},
         )
 
@@ -53,7 +53,7 @@ def encode_members(members: Members) -> bytes:
 
 
 def decode_members(command: bytes) -> Members:
-    """Read such an entry.
+    """Decode a membership entry.
 
     Raises:
         MalformedFrame: It does not name a group that has a voter.
@@ -63,7 +63,7 @@ def decode_members(command: bytes) -> Members:
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise MalformedFrame(f"a log entry with unreadable members: {error}") from error
     if not members.having("voter"):
-        raise MalformedFrame("a log entry with members of whom none votes")
+        raise MalformedFrame("a membership entry in the Raft log has no voter")
     return members
 
 

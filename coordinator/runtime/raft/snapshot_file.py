@@ -1,14 +1,14 @@
 """The snapshot: one checksummed file in place of the beginning of the log.
 
-Layout: magic, CRC, length, then canonical JSON with the group's identity, the last two entries that it covers (the library compares them
-with the journal), the state machine's own text, and the members if they have ever changed.
+Layout: magic, CRC, length, then canonical JSON with the group's identity, the last two entries that it covers (the
+library compares them with the journal), the state machine's own text, and the members if they have ever changed.
 
 Rules:
-    * A snapshot is verified before it is used: at the start, before it is sent to a follower, and after it has arrived. At the start
-      this happens before pysyncobj exists, which would ignore the error and continue with an empty state.
-    * An installed snapshot never costs acknowledged entries. The library clears the whole log. The Raft paper (section 7, rule 6) keeps
-      entries behind a snapshot that agrees with the log, and so does this module (`take_kept_entries`). A snapshot that holds nothing new
-      is ignored.
+    * A snapshot is verified before it is used: at the start, before it is sent to a follower, and after it has arrived.
+      At the start this happens before pysyncobj exists, which would ignore the error and continue with an empty state.
+    * An installed snapshot never costs acknowledged entries. The library clears the whole log. The Raft paper (section
+      7, rule 6) keeps entries behind a snapshot that agrees with the log, and so does this module
+      (`take_kept_entries`). A snapshot that holds nothing new is ignored.
     * The file and its name are durable before the journal drops the entries that it covers (`Files.replace`).
 """
 
@@ -52,9 +52,10 @@ class CorruptSnapshot(StoreError):
         super().__init__(
             "open",
             where,
-            f"{reason}. The journal before it is gone, so this coordinator does not start: it would run on with an empty "
-            "state. Check the disk; put the whole folder back as it was (never an older copy: that forgets votes and "
-            "acknowledged entries), or empty it and start with --rejoin while the others are up. The other coordinators go on without this one as long as they are a quorum",
+            f"{reason}. The earlier journal entries are gone, so this coordinator does not start: it would run with "
+            "an empty state. Check the disk. Restore the whole folder exactly as it was (never an older copy: that "
+            "forgets votes and acknowledged entries), or empty it and start with --rejoin while the others are up. "
+            "The other coordinators continue without this one as long as they have a quorum",
         )
 
 
@@ -87,10 +88,8 @@ def encode_snapshot(snapshot: Snapshot, identity: dict[str, object]) -> bytes:
         "version": 1,
     }
     if snapshot.members is not None:
-        document |= {
-            "members": snapshot.members,
-            "version": 2,
-        }  # An older release would go by its settings, so it must refuse.
+        # An older release would ignore the members and use its settings, so version 2 makes it reject the file.
+        document |= {"members": snapshot.members, "version": 2}
     body = msgspec.json.encode(document, order="sorted")  # many times faster than `json` on megabytes of text
     return _HEADER.pack(_MAGIC, zlib.crc32(body), len(body)) + body
 
@@ -109,18 +108,18 @@ def decode_snapshot(data: bytes, identity: dict[str, object], where: str) -> Sna
     if magic != _MAGIC:
         raise CorruptSnapshot(where, "it is not a snapshot of this program, or of another format version")
     if len(body) != length or zlib.crc32(body) != crc:
-        raise CorruptSnapshot(where, "its checksum does not fit")
+        raise CorruptSnapshot(where, "its checksum does not match")
     try:
         return _snapshot_in(json.loads(body), identity, where)
     except (ValueError, TypeError, KeyError, RecursionError) as error:
-        raise CorruptSnapshot(where, f"it verifies, and is none of ours ({error!r})") from None
+        raise CorruptSnapshot(where, f"it has a valid checksum but invalid content ({error!r})") from None
 
 
 def _snapshot_in(document: dict[str, Any], identity: dict[str, object], where: str) -> Snapshot:
     if document["version"] not in (1, 2):
         raise CorruptSnapshot(where, f"its version {document['version']} is unknown")
     group = {"cluster": identity["cluster"], "members": identity["members"]}
-    if document["group"]["cluster"] != group["cluster"]:  # Those who came later do not know the founders.
+    if document["group"]["cluster"] != group["cluster"]:  # Later members do not know the initial member list.
         raise StoreError("open", where, f"it belongs to {document['group']}, the configuration says {group}")
 
     members = msgspec.convert(document.get("members"), Members | None)
@@ -137,8 +136,8 @@ def read_snapshot(files: Files, identity: dict[str, object], where: str = SNAPSH
 def align(journal: DurableJournal, snapshot: Snapshot | None, where: str = SNAPSHOT_NAME) -> None:
     """Make the journal begin with exactly the snapshot's two entries, before the library looks at it.
 
-    After a crash between the new snapshot and the trimmed journal, the journal begins earlier. The library would drop it as a whole, with
-    acknowledged entries behind the snapshot.
+    After a crash between the new snapshot and the trimmed journal, the journal begins earlier. The library would drop
+    it as a whole, with acknowledged entries behind the snapshot.
 
     Raises:
         CorruptSnapshot: There is a gap between snapshot and journal.
@@ -164,7 +163,7 @@ def align(journal: DurableJournal, snapshot: Snapshot | None, where: str = SNAPS
 
 
 class SnapshotStore:
-    """The snapshot store, in the shape of the library's serializer. The library calls it in ticks and for received messages.
+    """Implements the library's serializer interface: writes, loads, sends and receives snapshots.
 
     Args:
         files: The coordinator's folder.
@@ -172,7 +171,7 @@ class SnapshotStore:
         take: Gives the state machine's text; called between two commands.
         restore: Replaces the state machine's state.
         now: Seconds, monotonic; only to space out retries of a failing disk.
-        log: Says who the members are at a snapshot's end.
+        log: The journal, which gives the membership as of a snapshot's last entry.
     """
 
     RETRY_SECONDS: Final = 5.0
@@ -217,7 +216,8 @@ class SnapshotStore:
 
     def checkSerializing(self) -> tuple[int, int | None]:  # noqa: N802 - the library's name
         """Result of the last `serialize`."""
-        finished, self._finished = self._finished, None
+        finished = self._finished
+        self._finished = None
         if finished is None:
             return SERIALIZER_STATE.NOT_SERIALIZING, None
         self._shipping.clear()
@@ -235,11 +235,13 @@ class SnapshotStore:
         try:
             self._files.replace(SNAPSHOT_NAME, encoded)
         except OSError as error:
-            # The old snapshot and the whole journal are still there, so nothing is lost. The journal is compacted later.
+            # The old snapshot and the whole journal are still there, so nothing is lost. The journal is compacted
+            # later.
             logger.warning("no snapshot was written, trying again in %s s: %s", self.RETRY_SECONDS, error)
             self._retry_at = self._now() + self.RETRY_SECONDS
             return
-        self.last_index, self.members = last[1], members
+        self.last_index = last[1]
+        self.members = members
         self._finished = (SERIALIZER_STATE.SUCCESS, index)
 
     # Reading one.
@@ -253,7 +255,8 @@ class SnapshotStore:
         except BaseException as error:
             self.failure = error
             raise
-        self.last_index, self.members = snapshot.last[1], snapshot.members
+        self.last_index = snapshot.last[1]
+        self.members = snapshot.members
         return None, snapshot.last, snapshot.previous, ()
 
     # Shipping it to a follower.
@@ -261,9 +264,9 @@ class SnapshotStore:
     def getTransmissionData(self, node: Any) -> tuple[bytes, bool, bool]:  # noqa: ANN401, N802 - the library's
         """The next piece for a follower: (bytes, is first, is last).
 
-        It is never None. The library would take that for "later", ask again at once, and send a message each time. So the snapshot is sent
-        even in the one tick in which it is newer than the journal's beginning. The follower then rejects entries before its end, and gets
-        the right ones.
+        It is never None. The library would take that for "later", ask again at once, and send a message each time. So
+        the snapshot is sent even in the one tick in which it is newer than the journal's beginning. The follower then
+        rejects entries before its end, and gets the right ones.
         """
         data, sent = self._shipping.get(node.id, (b"", 0))
         if not sent:
@@ -302,7 +305,8 @@ class SnapshotStore:
             self._arriving = None
         if not is_last or self._arriving is None:
             return False
-        arrived, self._arriving = bytes(self._arriving), None
+        arrived = bytes(self._arriving)
+        self._arriving = None
         try:
             snapshot = decode_snapshot(arrived, self._identity, "the leader's snapshot")
         except StoreError:
@@ -322,6 +326,7 @@ class SnapshotStore:
         return True
 
     def take_kept_entries(self) -> list[Entry]:
-        """Entries of the log behind a snapshot that was just installed. They go back into the log."""
-        kept, self._kept = self._kept, []
+        """Return the entries that followed a newly installed snapshot, so that they can be appended again."""
+        kept = self._kept
+        self._kept = []
         return kept

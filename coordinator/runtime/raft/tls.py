@@ -38,15 +38,15 @@ def _context(protocol: int, files: TlsFiles) -> ssl.SSLContext:
         context.load_verify_locations(files.ca)
         context.load_cert_chain(files.certificate, files.key)
     except (ssl.SSLError, OSError) as error:
-        raise ConfigError("tls", f"certificate, key and authority do not fit together: {error}") from error
+        raise ConfigError("tls", f"the certificate, key and authority do not match: {error}") from error
     return context
 
 
 def tell_refusals(context: ssl.SSLContext, refused: Callable[[str], None]) -> None:
     """Let both ends learn why this one refuses a certificate.
 
-    asyncio closes a connection whose handshake fails, and does not send TLS's alert. So the handshake first asks for more
-    data, which sends the alert, and fails afterwards.
+    asyncio closes a connection whose handshake fails, and does not send TLS's alert. So the handshake first asks for
+    more data, which sends the alert, and fails afterwards.
     """
 
     class Telling(ssl.SSLObject):
@@ -66,11 +66,13 @@ def tell_refusals(context: ssl.SSLContext, refused: Callable[[str], None]) -> No
 
 
 def explained(error: BaseException) -> str:
-    """Why a connection has failed, for people."""
+    """Explain a connection error to operators."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        who, why = "the peer's certificate is refused", error.verify_message
+        who = "the peer's certificate is refused"
+        why = error.verify_message
     elif isinstance(error, ssl.SSLError) and "_ALERT_" in (getattr(error, "reason", None) or ""):
-        who, why = "the peer refuses our certificate", error.reason.partition("_ALERT_")[2].lower().replace("_", " ")
+        who = "the peer refuses our certificate"
+        why = error.reason.partition("_ALERT_")[2].lower().replace("_", " ")
     else:
         return str(error) or type(error).__name__
     if "expired" in why:
@@ -81,7 +83,7 @@ def explained(error: BaseException) -> str:
 
 
 def validity(certificate: dict[str, Any]) -> tuple[int, int]:
-    """Begin and end of a verified certificate, in Unix seconds."""
+    """Return the start and expiry of a verified certificate, in Unix seconds."""
     return ssl.cert_time_to_seconds(certificate["notBefore"]), ssl.cert_time_to_seconds(certificate["notAfter"])
 
 
@@ -93,13 +95,13 @@ def peer_name(certificate: dict[str, Any] | None) -> str:
     """
     names = _in_subject(certificate, "commonName")
     if len(names) != 1:
-        raise RemoteProtocolError(f"a certificate with {len(names)} common names")
+        raise RemoteProtocolError(f"the peer's certificate has {len(names)} common names; exactly one is required")
     return names[0]
 
 
 def generation(certificate: dict[str, Any] | None) -> int:
     """How often its id had been removed from the group when a verified certificate was made."""
-    return next((int(each) for each in _in_subject(certificate, "generationQualifier") if each.isdecimal()), 0)
+    return next((int(value) for value in _in_subject(certificate, "generationQualifier") if value.isdecimal()), 0)
 
 
 def _in_subject(certificate: dict[str, Any] | None, wanted: str) -> list[str]:
@@ -107,7 +109,7 @@ def _in_subject(certificate: dict[str, Any] | None, wanted: str) -> list[str]:
 
 
 def own_name(files: TlsFiles) -> str:
-    """The common name of this coordinator's certificate, to find a wrong file at the start and not at the first connection.
+    """Return the common name of this coordinator's certificate, so that a wrong file is detected at startup.
 
     Raises:
         ConfigError: Unreadable.

@@ -1,8 +1,8 @@
 """The library's transport, on asyncio and mutual TLS. Nothing is promised before the journal is durable.
 
-Two coordinators have one connection; the one with the greater id dials. In a group that has changed, it may not know the other
-one, so that one dials, too, after a while. Messages wait in a queue until `flush`, which makes the journal
-durable (`Replica.flush`). So a crash cannot make a coordinator forget a vote or acknowledgement that it has sent.
+Each pair of coordinators has one connection, which the greater id dials. After a membership change it may not know
+its peer, so the lesser id also dials after a delay. Messages are queued until `flush` has synced the journal
+(`Replica.flush`), so a crash cannot lose a vote or acknowledgement that was already sent.
 """
 
 from __future__ import annotations
@@ -72,9 +72,9 @@ class TlsTransport(Transport):  # type: ignore[misc] # the library is untyped
         self._replica: Replica | None = None
         self._warned_at: dict[str, float] = {}
         self.certificates: dict[str, tuple[int, int]] = {}
-        """Peer -> begin and end of the certificate that it has shown last."""
+        """Peer -> the validity period of the last certificate that it presented."""
         self.refused: dict[str, int] = {}
-        """Reason -> number of connections that ended before their peer was known. Only the newest reasons are kept."""
+        """Reason -> number of connections that closed before identifying their peer. Only recent reasons are kept."""
 
     # Start and end.
 
@@ -114,7 +114,7 @@ class TlsTransport(Transport):  # type: ignore[misc] # the library is untyped
         self.follow()
 
     def follow(self) -> None:
-        """Have connections to those who are in the group now, and to no others.
+        """Open and close connections to match the current membership.
 
         Raises:
             ConfigError: As `bind`.
@@ -140,7 +140,7 @@ class TlsTransport(Transport):  # type: ignore[misc] # the library is untyped
         for peer, connection in list(self._connections.items()):
             if refusal := self.refusal(peer, connection):
                 connection.abort(refusal)
-        self.certificates = {name: each for name, each in self.certificates.items() if name in membership.peers}
+        self.certificates = {name: validity for name, validity in self.certificates.items() if name in membership.peers}
 
     def destroy(self) -> None:
         """Close everything at once; called by the library as well."""
@@ -149,7 +149,7 @@ class TlsTransport(Transport):  # type: ignore[misc] # the library is untyped
         for task in self._tasks:
             task.cancel()
         for connection in [*self._unknown, *self._connections.values()]:
-            connection.abort("this coordinator ends")
+            connection.abort("this coordinator is shutting down")
         if self._listener is not None:
             self._listener.close()
 
@@ -182,7 +182,8 @@ class TlsTransport(Transport):  # type: ignore[misc] # the library is untyped
 
     def _send_queue(self) -> None:
         if self._outgoing:
-            frames, self._outgoing = self._outgoing, []
+            frames = self._outgoing
+            self._outgoing = []
             by_connection: dict[int, tuple[Connection, list[bytes]]] = {}
             for connection, frame in frames:
                 by_connection.setdefault(id(connection), (connection, []))[1].append(frame)
@@ -190,7 +191,7 @@ class TlsTransport(Transport):  # type: ignore[misc] # the library is untyped
                 connection.write(b"".join(parts))
 
     def check(self) -> None:
-        """Send signs of life where nothing else was sent, and close connections that have been silent for too long."""
+        """Send keepalives on idle connections, and close those that have been silent for too long."""
         now = self._loop.time()
         timing = self._config.timing
         for connection in list(self._connections.values()):
@@ -217,8 +218,8 @@ class TlsTransport(Transport):  # type: ignore[misc] # the library is untyped
         if self._replica is None or not self._replica.membership.admits(name, connection.peer_members):
             return f"certificate of {name!a}, who is not in this group"
         if self._replica.membership.has_revoked(name, connection.peer_generation):
-            way_out = "use a new id, or let `cleancut coordinators add --dir` make a new certificate"
-            return f"this certificate of {name!a} was revoked when that id was removed; {way_out}"
+            hint = "use a new id, or let `cleancut coordinators add --dir` make a new certificate"
+            return f"this certificate of {name!a} was revoked when that id was removed; {hint}"
         return ""
 
     def members_version(self) -> int:
@@ -261,7 +262,9 @@ class TlsTransport(Transport):  # type: ignore[misc] # the library is untyped
         node = Member(connection.peer)
         assert self._replica is not None, "connections exist only after start"
         try:
-            answers = self._replica.guards.receive(node, message, lambda mended: self._onMessageReceived(node, mended))
+            answers = self._replica.guards.receive(
+                node, message, lambda filtered: self._onMessageReceived(node, filtered)
+            )
         except RemoteProtocolError:
             raise
         except Exception as error:  # noqa: BLE001 - whatever the library raised in the middle: its state may be torn
@@ -312,8 +315,8 @@ class TlsTransport(Transport):  # type: ignore[misc] # the library is untyped
                 continue
             connection = Connection(self, peer, self._loop)
             try:
-                # Without a limit, an attempt to reach a host that drops packets takes two minutes, with pauses of up to a minute. The host
-                # may be back long before.
+                # Without a limit, an attempt to reach a host that drops packets takes two minutes, with pauses of up to
+                # a minute. The host may be back long before.
                 async with asyncio.timeout(self._config.timing.handshake):
                     await self._loop.create_connection(
                         lambda connection=connection: connection,
@@ -351,14 +354,14 @@ class TlsTransport(Transport):  # type: ignore[misc] # the library is untyped
         if reason not in self.refused and len(self.refused) >= RAFT_UNKNOWN_CONNECTIONS_MAX:
             self.refused.pop(next(iter(self.refused)))
         self.refused[reason] = self.refused.get(reason, 0) + 1
-        # Port checks, and peers that were told the reason, only hang up.
+        # A reset is not worth a warning: it comes from a port check, or a peer that already has the reason.
         if not self._destroyed and "reset" not in reason.lower():
             self._warn(f"lost or refused a new connection: {reason}")
 
     def _warn(self, text: str) -> None:
-        """Peers try again several times a second, so each text is logged only now and then."""
+        """Log a warning, rate-limited per text because peers retry several times a second."""
         now = self._loop.time()
-        self._warned_at = {each: at for each, at in self._warned_at.items() if now - at < _REPEAT_SECONDS}
+        self._warned_at = {warning: at for warning, at in self._warned_at.items() if now - at < _REPEAT_SECONDS}
         if text not in self._warned_at and len(self._warned_at) < RAFT_UNKNOWN_CONNECTIONS_MAX:
             self._warned_at[text] = now
             logger.warning("coordinator %s %s", self.id, text)

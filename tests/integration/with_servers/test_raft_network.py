@@ -260,7 +260,7 @@ async def test_the_certificate_of_a_removed_coordinator_is_refused_for_good(tmp_
     ("claim", "refusal"),
     [
         ({"source": "c1"}, "claims to be 'c1'"),
-        ({"target": "c1"}, "to want 'c1'"),
+        ({"target": "c1"}, "connecting to 'c1'"),
         ({"cluster": "other"}, "belongs to cluster 'other'"),
     ],
 )
@@ -323,7 +323,7 @@ async def test_a_stranger_may_send_a_hello_and_nothing_larger(alone):
     async with Intruder(alone, client_context(tls_folder(alone), "c3")) as member:
         member.send(struct.pack(">I", 2000))
         assert await member.dropped()
-    await alone.wait_refused("at most 1024")
+    await alone.wait_refused("exceeds the limit of 1024")
 
 
 @pytest.mark.parametrize("body", [b"", b"\xc1", msgspec.msgpack.encode({"type": "add", "node": "x:1"})])
@@ -403,7 +403,7 @@ async def test_certificates_that_do_not_fit_are_refused_at_the_start(tmp_path):
     with pytest.raises(ConfigError, match="certificate of 'c3', this coordinator is c2"):
         await Running(replace(configs["c2"], tls=tls_files(folder, "c3"))).group.start()
     mixed = replace(tls_files(folder, "c2"), key=folder / "c1.key")
-    with pytest.raises(ConfigError, match="do not fit together"):
+    with pytest.raises(ConfigError, match="key and authority do not match"):
         await Running(replace(configs["c2"], tls=mixed)).group.start()
     (folder / "c2.key").chmod(0o644)
     with pytest.raises(ConfigError, match="chmod 600"):

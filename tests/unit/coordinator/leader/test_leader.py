@@ -907,7 +907,7 @@ def test_object_of_a_sealed_epoch_that_rots_is_trouble_and_not_an_abort():
     rotten = CutRefused(epoch=1, participant="a", cause="expected digest b3:1, found b3:2")
     effects = world.leader.machine.step(rotten, now)
     assert not [e for e in effects if isinstance(e, Propose)]
-    assert "Last trouble: expected digest" in " ".join(world.leader.machine.why(1, now)["sentences"])
+    assert "Last error: expected digest" in " ".join(world.leader.machine.why(1, now)["sentences"])
 
 
 @pytest.mark.parametrize(

@@ -525,7 +525,7 @@ def test_operator_moves_an_agent_with_a_rollback_to_the_newest_epoch():
     world.run(until=world.ready)
     commit(world, 1)
     for moves, sentence in (
-        ((("worker/a", "z"),), "z is not there"),
+        ((("worker/a", "z"),), "z is not a live participant"),
         ((("worker/a", "c"),), "c does not take"),
         ((("worker/z", "b"),), "nobody hosts"),
     ):
@@ -803,7 +803,7 @@ def test_policy_may_refuse_to_go_further_back_by_itself():
     assert world.ledger.state.incarnation == 1
     doing, why = world.leader.machine.live(world.now).recovery()
     assert doing == "waiting"
-    assert "refuses to go back to 1 by itself" in why
+    assert "refuses to go back to 1 automatically" in why
     request = world.restore(None)
     world.run(2)
     assert world.answers[request]["code"] == "corrupt"
@@ -1084,7 +1084,7 @@ def test_a_move_to_one_that_is_lost_meanwhile_is_refused_and_the_loss_is_made_go
     world.kill_participant("b")
     world.run(until=lambda: request in world.answers, limit=20)
     assert world.answers[request]["code"] == "not-placed"
-    assert "b is not there" in world.answers[request]["sentence"]
+    assert "b is no longer a live participant" in world.answers[request]["sentence"]
     world.run(until=recovered(world, 2), limit=20)
     assert world.ledger.participants.host_of("worker/a") == "a"
     assert world.ledger.participants.host_of("worker/b") in ("a", "c")

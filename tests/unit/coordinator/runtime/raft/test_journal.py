@@ -187,7 +187,7 @@ def test_every_flipped_bit_is_found_and_refused_with_what_to_do():
     for byte in range(len(files.read(JOURNAL_NAME))):
         twin = files.copy()
         twin.flip_bit(JOURNAL_NAME, byte, byte % 8)
-        with pytest.raises(CorruptJournal, match="put the whole folder back") as caught:
+        with pytest.raises(CorruptJournal, match="Restore the whole folder") as caught:
             opened(twin)
         assert caught.value.offset <= byte
         assert JOURNAL_NAME in str(caught.value)

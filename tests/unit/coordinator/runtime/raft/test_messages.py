@@ -64,7 +64,7 @@ def test_a_frame_is_refused_by_its_length_alone():
     """The stock library buffers 2^31-1 announced bytes; here four bytes decide."""
     assert frame_length(struct.pack(">I", RAFT_FRAME_BYTES_MAX), known=True) == RAFT_FRAME_BYTES_MAX
     for length, known in ((2**31 - 1, True), (RAFT_FRAME_BYTES_MAX + 1, True), (RAFT_HELLO_BYTES_MAX + 1, False)):
-        with pytest.raises(MalformedFrame, match="at most"):
+        with pytest.raises(MalformedFrame, match="exceeds the limit"):
             frame_length(struct.pack(">I", length), known=known)
 
 

@@ -65,7 +65,7 @@ def test_every_flipped_bit_and_every_cut_is_found_and_refused_with_what_to_do():
         rotten = bytearray(data)
         rotten[byte] ^= 1 << byte % 8
         for damaged in (bytes(rotten), data[:byte]):
-            with pytest.raises(CorruptSnapshot, match="put the whole folder back"):
+            with pytest.raises(CorruptSnapshot, match="Restore the whole folder"):
                 decode_snapshot(damaged, IDENTITY, "there")
 
 
