@@ -1,4 +1,4 @@
-"""Makes the commands in a message run as they stand. Messages write them in backticks, without saying where the program is."""
+"""Adds location options such as ``--dir`` to the CLI commands quoted in a message, so that users can paste them."""
 
 from __future__ import annotations
 
@@ -16,14 +16,18 @@ PLACED: Final = (
     "files list",
     "steps",
 )
-"""The commands that take ``--dir`` and its like."""
+"""The commands that accept ``--dir`` and the other location options."""
 _WORD: Final = r"""(?:'[^']*'|"[^"]*"|[^`'" ])+"""
 _COMMAND: Final = rf"`(cleancut (?:{'|'.join(PLACED)})(?: (?!-- ){_WORD})*+)((?: {_WORD})*)`"
 _COMPLETE: Final = frozenset(("--dir", "--database", "--coordinators", "--local", "--store", "--help"))
 
 
 def shell_words(words: Sequence[str]) -> str:
-    """The words for a shell. A database's URL with a password becomes a variable that has it, or else loses the password."""
+    """Quote and join arguments for a shell.
+
+    A database URL with a password is replaced by an environment variable that holds it. If there is none, the password
+    is removed.
+    """
     from protocol.postgres_url import names_table, without_secrets
 
     def quoted(word: str) -> str:
@@ -36,7 +40,7 @@ def shell_words(words: Sequence[str]) -> str:
 
 
 def with_place(text: str, options: Sequence[str]) -> str:
-    """The text with these options in each of its commands that needs them."""
+    """Insert the location options into every backticked command in the text that needs them."""
 
     def placed(command: re.Match[str]) -> str:
         if not _COMPLETE.isdisjoint(command[1].split()):

@@ -1,4 +1,4 @@
-"""Programs that read or write encoded arrays may import these names from here. They are defined in `protocol.values.arrays`."""
+"""Re-exports `protocol.values.arrays` for programs that read or write encoded arrays."""
 
 from protocol.values.arrays import Header, encoded, read, split, with_arrays, written
 

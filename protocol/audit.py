@@ -1,4 +1,4 @@
-"""Entries of the audit, and the count of refusals that keeps their number bounded. Pure."""
+"""Audit log entries, and the aggregation of rejected requests that bounds their number. No I/O."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ KINDS: Final[tuple[Kind, ...]] = get_args(Kind)
 
 TEXT_CHARS_MAX: Final = 800
 ROWS_OF_ONE_MAX: Final = 50
-"""Different refusals of one caller in one tally. All strangers are one caller."""
+"""Maximum distinct rejections per caller in one tally. All unauthenticated callers count as one."""
 ROWS_MAX: Final = 2_000
-"""In a tally with so many, each caller gets only the one row that counts the rest."""
+"""Once a tally has this many rows, each caller's new rejections are counted in a single overflow row."""
 FURTHER: Final = "(further requests)"
 
 _Word = Annotated[str, msgspec.Meta(max_length=80)]
@@ -22,30 +22,32 @@ _Text = Annotated[str, msgspec.Meta(max_length=TEXT_CHARS_MAX)]
 
 
 class AuditEntry(msgspec.Struct, frozen=True, kw_only=True):
-    """An order, or a refusal and its repetitions."""
+    """An operator command, or a rejected request and its repetitions."""
 
     kind: Kind
-    """``order``; ``refusal`` of somebody who has a token of this cluster; or ``stranger``, a refusal of anybody else."""
+    """``order``: a command. ``refusal``: a rejected caller with a token of this cluster. ``stranger``: any other
+    rejected caller.
+    """
     at_ms: Annotated[int, msgspec.Meta(ge=0, lt=10**13)]
-    """When it came first."""
+    """Time of the first occurrence."""
     name: _Word = ""
-    """Of the token; empty for one without a name."""
+    """Name of the access token; empty for an unnamed token."""
     role: _Word = ""
-    """Of the token; empty for a stranger."""
+    """Role of the access token; empty for an unauthenticated caller."""
     source: _Word = ""
-    """The address from which it came."""
+    """The caller's address."""
     server: _Word = ""
     """The coordinator or participant that was asked."""
     what: _Text = ""
-    """Method and path, and the body of an order that has no data of users."""
+    """Method and path, plus the body of a command that contains no user data."""
     outcome: _Text = ""
-    """How it ended."""
+    """The result of the request."""
     count: Annotated[int, msgspec.Meta(ge=1, le=2**53)] = 1
-    """How often it came."""
+    """Number of occurrences."""
 
 
 class Tally:
-    """Refusals. Whoever causes many uses up only their own rows, and the rest of theirs is counted in one."""
+    """Aggregates rejected requests. Each caller has its own row quota, so a flood cannot hide other callers."""
 
     def __init__(self) -> None:
         self._rows: dict[tuple[object, ...], AuditEntry] = {}
@@ -57,8 +59,14 @@ class Tally:
         return tuple(self._rows.values())
 
     def add(self, entry: AuditEntry, *, reported: bool = False) -> None:
-        """Count a refusal. One that a participant has `reported` may name anybody, so it takes that participant's rows."""
-        caller = () if entry.kind == "stranger" else (entry.server,) if reported else (entry.role, entry.name)
+        """Count a rejection. One `reported` by a participant can name any caller, so it uses the reporter's quota."""
+        caller: tuple[str, ...]
+        if entry.kind == "stranger":
+            caller = ()
+        elif reported:
+            caller = (entry.server,)
+        else:
+            caller = (entry.role, entry.name)
         key: tuple[object, ...] = (
             caller,
             entry.role,

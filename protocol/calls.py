@@ -1,4 +1,4 @@
-"""Calls, as they cross channels and lie in epochs.
+"""Wire and storage formats of request/response calls to agents.
 
 A request is an ordinary message with its version negated (`Envelope.is_call`). Its answer is a message of the type
 `ANSWER_TYPE`. The caller keeps the call in the journal of its turn, as an entry of the kind `CALL`.
@@ -12,9 +12,9 @@ import msgspec
 
 ANSWER_TYPE: Final = "cleancut.answer"
 PROBE_TYPE: Final = "cleancut.probe"
-"""Follows waiting calls from agent to agent, to find circles."""
+"""Forwarded along pending calls from agent to agent, to detect deadlock cycles."""
 CANCEL_TYPE: Final = "cleancut.cancel"
-"""An order to cancel. Its body is an array of messages, each with its id and the number of its commits."""
+"""A cancellation request. Its body is an array of messages, each given by its id and its commit count."""
 READ_TYPE: Final = "cleancut.read"
 """Holds the request for a read-only handler. It enters no mailbox."""
 FAILING_TYPE: Final = "cleancut.failing"
@@ -24,15 +24,15 @@ SIGNAL: Final = 0
 CALL: Final = "call"
 
 UNDO_PREFIX: Final = "cleancut:"
-"""Begins the types of `protocol.undo.orders`. Unlike hooks and signals, these are ordinary calls."""
+"""Prefix of the message types in `protocol.undo.orders`. Unlike hooks and signals, these are ordinary calls."""
 LOOK_TYPE: Final = UNDO_PREFIX + "look"
 MOVE_TYPE: Final = UNDO_PREFIX + "move"
 ONCE: Final = "cleancut-once-"
-"""Begins a token that the program does not know. Nobody asks for its reply again, once that has arrived."""
+"""Prefix of a generated idempotency key. The program never sees it, so a delivered reply is never requested again."""
 UNDO_FIELD: Final = "_cc_undo"
-"""The saved field with `protocol.undo.records`. A migration, and a class without ``undo=``, leave it behind."""
+"""The saved field that holds `protocol.undo.records`. A migration, or a class without ``undo=``, drops it."""
 
-# How a call from outside stands.
+# Statuses of an external call.
 ANSWERED: Final = "answered"
 FAILED: Final = "failed"
 """Its message is a dead letter."""
@@ -42,7 +42,7 @@ REJECTED: Final = "rejected"
 """Its handler has raised `Rejected`."""
 PENDING: Final = "pending"
 NO_REPLY: Final = "no-reply"
-"""Its agent has had the message, and keeps no reply to it."""
+"""The agent received the message but has no stored reply."""
 ELSEWHERE: Final = "elsewhere"
 """The participant that was asked does not have it."""
 NO_REPLY_REASON: Final = (
@@ -52,12 +52,12 @@ NO_REPLY_REASON: Final = (
 
 
 class Answer(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What became of a request."""
+    """The outcome of a request."""
 
     request: bytes
     """Id of its message."""
     to: str = ""
-    """Registered name of its type; "": it came from outside, so the agent that answers keeps this as a *reply*."""
+    """Registered name of the request's type. Empty for an external call: the agent then stores this as a *reply*."""
     type: str = ""
     """Names the type of the value (`participant.agents.calls.answer_types`)."""
     value: bytes = b""
@@ -67,7 +67,7 @@ class Answer(msgspec.Struct, frozen=True, omit_defaults=True):
     error: bytes = b""
     """The `Rejected` that the handler raised (`participant.agents.steps.errors`)."""
     read: bool = False
-    """It comes from a read-only handler, and no turn has made it."""
+    """Produced by a read-only handler, outside any turn."""
     retryable: bool = False
     """The same token may retry this rejection (`participant.agents.calls.retry_point`)."""
 
@@ -79,7 +79,7 @@ class CallNote(msgspec.Struct, frozen=True, omit_defaults=True):
     since: int
     """Wall clock, nanoseconds. The timeout runs from here; 0: from the next attempt."""
     placed: bool
-    """The handler itself made it, and no task of the handler. So it has a certain place among the turn's calls."""
+    """Made by the handler itself rather than a child task, so its position among the turn's calls is deterministic."""
     answer: Answer | None = None
     error: str = ""
     """Name of the error that the handler got in place of an answer. A turn that runs again gets the same."""
@@ -87,9 +87,9 @@ class CallNote(msgspec.Struct, frozen=True, omit_defaults=True):
     entries: int = 0
     """Length of the journal at that error. If it has grown, the handler has acted on the error."""
     lane: str = ""
-    """The strand of the turn that made it. It tells equal calls apart."""
+    """Stable name of the handler or child task that made the call. Distinguishes otherwise identical calls."""
     read: bool = False
-    """It has left as a read. That may be lost, so the turn asks until it has the answer."""
+    """Sent as a read-only request. Those can be lost, so the turn resends it until the answer arrives."""
 
 
 encode: Final = msgspec.msgpack.Encoder().encode

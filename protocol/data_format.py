@@ -1,7 +1,7 @@
-"""One number for all that a version of Cleancut stores. Each store, folder and log in a database has it.
+"""The format version of all stored data. Every store, folder and database log records it.
 
-A version reads all lower numbers, and refuses a higher one before it writes anything. Raise it when a release stores anything that the
-one before would read wrongly, also if that is only a new field.
+A version reads all lower numbers, and refuses a higher one before it writes anything. Raise it when a release stores
+anything that the one before would read wrongly, also if that is only a new field.
 """
 
 from __future__ import annotations
@@ -14,8 +14,9 @@ UNIFIED_FORMAT_MIN: Final = 4
 
 
 def too_new(where: object, found: int) -> str:
-    """The sentence with which data of a higher number is refused."""
+    """Return the error message for data in a newer format."""
     return (
-        f"{where} has format {found}, and this version of Cleancut reads up to {DATA_FORMAT}: install the version that has "
+        f"{where} has format {found}, and this version of Cleancut reads up to {DATA_FORMAT}: install the "
+        "version that has "
         "written it, or a later one"
     )

@@ -1,4 +1,4 @@
-"""One message from agent to agent, as it crosses a channel and as it lies in a mailbox."""
+"""The format of an agent message, in channels and in mailboxes."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ OUTSIDE: Final = AgentId("outside/ingest")
 START_TYPE: Final = "cleancut.start"
 """Registered name of the message for which `Agent.on_start` is called."""
 MIGRATION_TYPE: Final = "cleancut.migration"
-"""Type of the message that holds an agent's old state until it is migrated. It crosses no channel, so it may have any size."""
+"""Type of the message that holds an agent's old state until it is migrated. It crosses no channel, so it may have any
+size."""
 
 Schedule: TypeAlias = tuple[str | int, str]
 """A cron expression and the name of its time zone; or a period in nanoseconds, and an empty name."""
@@ -25,28 +26,30 @@ BY_HANDLER: Final = "handler"
 
 
 def schedule_in_words(schedule: Schedule) -> str:
-    """Such as ``0 9 * * 1-5 Europe/Berlin`` or ``90s``."""
+    """Format a schedule, for example as ``0 9 * * 1-5 Europe/Berlin`` or ``90s``."""
     rule, zone = schedule
     return f"{rule / 1e9:.12g}s" if isinstance(rule, int) else f"{rule} {zone}"
 
 
 class Timer(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """What the message of a timer has beside its delay. Append-only."""
+    """Timer metadata attached to a message. Fields may only be appended."""
 
     key: str = ""
     at: int = 0
     """Time of day for which it was set, nanoseconds since 1970; 0: it was set for a delay."""
     schedule: Schedule | None = None
-    """With one, no handler gets this message. Its turn sets a timer for a copy without it, and one for the next time."""
+    """If set, this is a schedule *tick*, which no handler receives. Its turn sets two timers: one for a copy without
+    the schedule, and one for the next tick.
+    """
     of_tick: bool = False
-    """Such a turn has set it, so it has replaced no other timer with its key."""
+    """A tick set this timer, so it did not replace another timer with the same key."""
     set_by: str = ""
-    """Where a schedule comes from: `BY_CLASS` with a digest of it, `BY_START` with a digest of that code, or `BY_HANDLER`.
-    "": it is no schedule, or that is not known."""
+    """Where a schedule comes from: `BY_CLASS` with a digest of it, `BY_START` with a digest of that code, or
+    `BY_HANDLER`. "": it is no schedule, or that is not known."""
 
 
 class Envelope(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """One agent message as it crosses a channel and as it lies in a mailbox. Append-only: old readers skip the rest."""
+    """An agent message. Fields may only be appended: old readers skip the ones they do not know."""
 
     id: bytes
     """`MessageId`, 16 bytes."""
@@ -60,14 +63,15 @@ class Envelope(msgspec.Struct, array_like=True, frozen=True, gc=False):
     body: bytes
     """The message, encoded by the message codec (msgpack)."""
     taken_in: int = 0
-    """Incarnation in which the outside input was taken that it comes from; 0: it comes from none, or an older build wrote this. In a later
-    incarnation it is work that is done again."""
+    """Incarnation that accepted the external input this message derives from; in a later incarnation it is replayed
+    work. 0 if there is no such input, or an older build wrote this.
+    """
     attempts: int = 0
     """How often its agent has failed to handle it. So mailboxes, cuts and logs keep the count with the message."""
     commits: int = 0
-    """How often its handler has committed on the way. Each commit ends a turn, and begins the message's next one."""
+    """Number of intermediate commits by its handler. Each ends a turn and starts the message's next one."""
     token: str = ""
-    """Token of the outside input that this is, or that has begun the chain of calls in which this is a request."""
+    """Idempotency key of this external input, or of the input that started this chain of calls."""
     timer: Timer | None = None
     """Set if it comes from a timer with a key or a time of day."""
     begun_by: str = ""
@@ -76,9 +80,9 @@ class Envelope(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     @property
     def origin(self) -> str:
-        """The input that began it all: its token, or its id in hex if it has none. "": it comes from no input.
+        """The input this message derives from: its idempotency key, or else its id in hex. Empty if there is none.
 
-        Each message of a schedule is an origin, too. Otherwise what came of one input would have no end.
+        Each scheduled message is its own origin; otherwise one input's task would never end.
         """
         if self.source == OUTSIDE or (self.timer is not None and self.timer.of_tick and self.timer.schedule is None):
             return self.token or self.id.hex()
@@ -98,5 +102,5 @@ class Envelope(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     @property
     def begins_agent(self) -> bool:
-        """Whether an agent on demand begins for it. An order to cancel may come before the input that it names."""
+        """Whether it creates an on-demand agent. An external cancellation does, since it may precede its input."""
         return bool(self.version) or self.source == OUTSIDE

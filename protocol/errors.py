@@ -1,4 +1,4 @@
-"""The whole tree of errors.
+"""The exception hierarchy.
 
 ::
 
@@ -19,14 +19,14 @@
       ManifestConflict              two manifests of one epoch
       InconsistentCut               the cut is not consistent: carries the first `Violation`
       FencedError                   older incarnation or session
-      RecoveryError                 no way back from here (NoRecoveryLine)
+      RecoveryError                 the cluster cannot be recovered (NoRecoveryLine)
       LimitExceeded                 a bound of limits.py
         Overloaded                  outside input is refused for now (HTTP 429)
       ConfigError                   a setting is wrong: carries `setting` and what to do
-        IllegalName                 a name that is not one
+        IllegalName                 an invalid name
       Unsavable                     a state value or message that cannot be saved: agent, key path, type
       UnknownAgent                  no participant of the topology hosts it
-      Refused                       the other side said no: code and sentence
+      Refused                       the request was rejected: code and explanation
         DryRun                      a fork in dry-run does no effect
       Unreachable                   the other side did not answer
 
@@ -58,7 +58,7 @@ class SnapshotError(Exception):
 
 
 class ProtocolError(SnapshotError):
-    """The base of the errors that say that somebody has broken a rule."""
+    """Base class for protocol violations."""
 
 
 class LocalProtocolError(ProtocolError):
@@ -70,11 +70,11 @@ class RemoteProtocolError(ProtocolError):
 
 
 class WireError(SnapshotError):
-    """Bytes that cannot be taken. The only error that a decoder raises."""
+    """Invalid encoded data. Decoders raise only this error."""
 
 
 class MalformedFrame(WireError):
-    """The bytes are no frame of Cleancut, or the frame is cut short or too long."""
+    """The data is not a Cleancut frame, or the frame is truncated or too long."""
 
 
 class ForgedFrame(WireError):
@@ -123,14 +123,14 @@ class ObjectCorrupt(StoreError):
 
 
 class ObjectTooLarge(ObjectCorrupt):
-    """The object has more bytes than its reader takes at once. A reader that can go on by ranges needs no request for the size."""
+    """The object exceeds the read limit. `size` lets the caller switch to range reads without another request."""
 
     size = 0
 
     @classmethod
     def of(cls, key: str, size: int, size_max: int) -> ObjectTooLarge:
         """The error of a `get`."""
-        error = cls("get", key, f"{size} bytes; at most {size_max} are read")
+        error = cls("get", key, f"{size} bytes; the read limit is {size_max}")
         error.size = size
         return error
 
@@ -140,7 +140,7 @@ class ManifestConflict(SnapshotError):
 
 
 class InconsistentCut(SnapshotError):
-    """The local snapshots of an epoch do not fit together. The text names the first violation."""
+    """The local snapshots of an epoch are inconsistent. The message describes the first violation."""
 
 
 class FencedError(SnapshotError):
@@ -148,7 +148,7 @@ class FencedError(SnapshotError):
 
 
 class RecoveryError(SnapshotError):
-    """The cluster cannot be brought back from what is there."""
+    """The cluster cannot be recovered from the available data."""
 
 
 class NoRecoveryLine(RecoveryError):
@@ -156,7 +156,7 @@ class NoRecoveryLine(RecoveryError):
 
 
 class LimitExceeded(SnapshotError):
-    """A bound of `protocol.limits` was passed."""
+    """A limit in `protocol.limits` was exceeded."""
 
 
 class Overloaded(LimitExceeded):
@@ -186,11 +186,13 @@ class IllegalName(ConfigError):
         if why:
             super().__init__(what, f"{shown} is not allowed: {why}")
             return
-        rule = "an id is kind/name, and a kind is" if what == "agent" else "a name is"
+        rule = "an id is kind/name, and a kind must be" if what == "agent" else "a name must be"
         if what == "channel":
             super().__init__(what, f"{shown} is not allowed: source and target must differ")
             return
-        super().__init__(what, f"{shown} is not allowed: {rule} 1 to 63 of a-z 0-9 . _ - and starts with a-z or 0-9")
+        super().__init__(
+            what, f"{shown} is not allowed: {rule} 1 to 63 characters of a-z 0-9 . _ - and start with a-z or 0-9"
+        )
 
 
 class Unsavable(SnapshotError):
@@ -216,7 +218,7 @@ class UnknownAgent(SnapshotError):
 
 
 class Refused(SnapshotError):
-    """The other side said no.
+    """The request was rejected.
 
     Attributes:
         code: Short stable word, such as ``id-taken``, ``wrong-token``, ``wrong-cluster``.
@@ -245,6 +247,6 @@ class Unreachable(SnapshotError):
 
 
 def printable(text: object, length_max: int = 300) -> str:
-    """Text from a stranger, safe for logs and terminals: everything but printable ASCII is escaped, and it is cut."""
+    """Make untrusted text safe for logs and terminals: truncate it, and escape everything but printable ASCII."""
     shown = "".join(c if " " <= c <= "~" else ascii(c)[1:-1] for c in str(text)[:length_max])
     return shown if len(shown) <= length_max else shown[:length_max]

@@ -1,6 +1,6 @@
-"""Headers: short texts that travel with a message, and with all that comes of it.
+"""Headers: short strings attached to a message and propagated to every message derived from it.
 
-They are no part of what a message asks for. So they count neither when an input is repeated, nor when a turn runs again.
+They are not part of the message's content, so they are ignored when comparing duplicate inputs or replayed turns.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ Headers: TypeAlias = tuple[tuple[str, str], ...]
 """Names in lower case, each with its value."""
 
 TRACE: Final = ("traceparent", "tracestate")
-"""The headers of W3C Trace Context. They have limits of their own, so a tracer never pushes a message over the others."""
+"""The W3C Trace Context headers. They have separate limits, so tracing never pushes a message over the normal ones."""
 
 LABEL: Final = "cleancut.label."
-"""A label of an input is a header whose name begins so. Thus each message of its task has it."""
+"""Prefix of the headers that hold an input's labels. As headers, they reach every message of its task."""
 ORDERED_BY: Final = "by"
-"""The header of an order to cancel that says who has given it."""
+"""The header that identifies who requested a cancellation."""
 BY_NEWER_INPUT: Final[Headers] = ((ORDERED_BY, "a newer input"),)
 RETRY_OF: Final = "cleancut.retry"
 """The header of a rejected call that its token has retried. Its value is the id of the turn that runs again, in hex."""
@@ -36,22 +36,24 @@ _PARENT: Final = re.compile(r"[0-9a-f]{2}-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}(
 
 
 def checked_headers(given: object, labels: object = None) -> Headers:
-    """Headers and labels as a program has given them.
+    """Validate and normalize user-supplied headers and labels.
 
     Raises:
-        LimitExceeded: They are too many or too long, or one of them is no header.
+        LimitExceeded: They are too many or too long, or one of them is invalid.
     """
     if not isinstance(given, Mapping):
-        raise LimitExceeded(f"headers are a dict of texts, not a {type(given).__name__}")
+        raise LimitExceeded(f"headers must be a dict of strings, not a {type(given).__name__}")
     headers: dict[str, str] = {}
     for name, value in given.items():
         if not isinstance(name, str) or not _NAME.fullmatch(name):
-            raise LimitExceeded(f"the name of a header is 1 to 64 of a-z, 0-9, '.', '_' and '-', not {name!a:.80}")
+            raise LimitExceeded(
+                f"the name of a header must be 1 to 64 characters of a-z, 0-9, '.', '_' and '-', not {name!a:.80}"
+            )
         if not isinstance(value, str) or not value.isprintable():
-            raise LimitExceeded(f"the header {name} must be a text of printable characters, not {value!a:.40}")
+            raise LimitExceeded(f"the header {name} must be a string of printable characters, not {value!a:.40}")
         if name.lower() in TRACE and len(value) > TRACE_STATE_CHARS_MAX:
             raise LimitExceeded(
-                f"the header {name} has {len(value)} characters; at most {TRACE_STATE_CHARS_MAX} are sent"
+                f"the header {name} has {len(value)} characters; at most {TRACE_STATE_CHARS_MAX} are allowed"
             )
         headers[name.lower()] = value
     if labels is not None:
@@ -67,14 +69,16 @@ def checked_headers(given: object, labels: object = None) -> Headers:
 
 
 def label_headers(labels: object) -> dict[str, str]:
-    """The headers for labels as a program has given them. Raises `LimitExceeded`."""
+    """Validate user-supplied labels and convert them to headers. Raises `LimitExceeded`."""
     if not isinstance(labels, Mapping):
-        raise LimitExceeded(f'labels are a dict such as {{"customer": "ann"}}, not a {type(labels).__name__}')
+        raise LimitExceeded(f'labels must be a dict such as {{"customer": "ann"}}, not a {type(labels).__name__}')
     if len(labels) > LABELS_MAX:
         raise LimitExceeded(f"{len(labels)} labels; an input has at most {LABELS_MAX}")
     for name, value in labels.items():
         if not isinstance(name, str) or not _LABEL_NAME.fullmatch(name):
-            raise LimitExceeded(f"the name of a label is 1 to 40 of a-z, 0-9, '.', '_' and '-', not {name!a:.80}")
+            raise LimitExceeded(
+                f"the name of a label must be 1 to 40 characters of a-z, 0-9, '.', '_' and '-', not {name!a:.80}"
+            )
         if not isinstance(value, str) or not value.isprintable() or len(value.encode()) > LABEL_BYTES_MAX:
             raise LimitExceeded(
                 f"the label {name} must be a printable text of at most {LABEL_BYTES_MAX} bytes, not {value!a:.40}"
@@ -93,7 +97,7 @@ def without_trace(headers: Headers) -> Headers:
 
 
 def trace_of(parent: str, state: str) -> dict[str, str]:
-    """The headers for a trace. Proxies add these unasked, so what is malformed is left out and not refused."""
+    """Build trace headers. Proxies add these on their own, so malformed values are dropped rather than rejected."""
     if not _PARENT.fullmatch(parent):
         return {}
     fits = 0 < len(state) <= TRACE_STATE_CHARS_MAX and state.isprintable()

@@ -1,10 +1,12 @@
-"""Certificates with which participants speak HTTPS to clients. Nobody has to make, copy or renew them.
+"""Automatically generated certificates with which participants serve HTTPS to clients.
 
-Their authority's key is derived from the cluster's secret, which each participant has. A process makes a key that it keeps
-in memory, and signs that itself. Clients have no secret: a coordinator gives them the authority's certificate, over the
-connection that they trust already. All these certificates are worth as much as the secret, so they do not expire before it.
+The certificate authority's key is derived from the cluster secret, which every participant has. Each process generates
+an in-memory key and issues its own certificate. Clients do not have the secret: they get the authority's certificate
+from a coordinator, over a connection they already trust. The certificates are only as trustworthy as the secret, so
+they have no separate expiry.
 
-With separate keys there is no such authority. A process registers the digest of its certificate, and the coordinators pass that on.
+With separate keys there is no such authority. A process registers the digest of its certificate, and the coordinators
+pass that on.
 """
 
 from __future__ import annotations
@@ -61,7 +63,7 @@ def _name_of(host: str) -> x509.GeneralName:
 
 
 def own_context() -> tuple[ssl.SSLContext, bytes]:
-    """TLS settings for a participant with a key of its own, and the SHA-256 of the certificate, by which clients know it."""
+    """Return a self-signed TLS context for separate keys, and the certificate's SHA-256, which clients pin."""
     key = ec.generate_private_key(ec.SECP256R1())
     certificate = _builder(_AUTHORITY, key, key).sign(key, hashes.SHA256())
     return _context(certificate, key), certificate.fingerprint(hashes.SHA256())

@@ -3,9 +3,10 @@
 Rules:
     * A *name* (cluster, participant, agent kind) is ``[a-z0-9][a-z0-9._-]{0,62}``. It is safe as a file name
       on every file system (no separators, no case folding), as an MQTT topic level and as an HTTP path segment.
-    * An agent id is ``kind/name``. The agent's name is users' text, such as an e-mail address, and is compared exactly. It is
-      never part of a path or a topic. Whoever puts it into a URL or a shell command quotes it.
-    * A savepoint's name is a name that cannot be mistaken for another way to name an epoch: no number, no word such as ``latest``.
+    * An agent id is ``kind/name``. The agent's name is users' text, such as an e-mail address, and is compared exactly.
+      It is never part of a path or a topic. Whoever puts it into a URL or a shell command quotes it.
+    * A savepoint's name is a name that cannot be mistaken for another way to name an epoch: no number, no word such as
+      ``latest``.
     * Epochs, incarnations, sessions and topology versions are positive integers that only grow. They come from the
       ledger, never from a clock: two in one millisecond differ, and a clock that steps back changes nothing.
     * Time is integer nanoseconds: ``Instant`` since the driver's start, ``Duration`` between two of them.
@@ -24,9 +25,10 @@ from protocol.limits import AGENT_NAME_BYTES_MAX
 ClusterName = NewType("ClusterName", str)
 """The cluster's name; part of every key in the store and of every frame."""
 ClusterIdentity = NewType("ClusterIdentity", str)
-"""32 hex digits that are drawn once, when a cluster begins. Ids and tokens are derived from it, so that no two clusters ever make the
-same ones, even if they have one name. A cluster that an older build began has no identity, and uses its name for good: the tokens of its
-earlier steps were derived from it."""
+"""32 random hex digits, generated when a cluster is created. Ids and tokens derive from it, so they differ even between
+clusters with the same name. A cluster created by an older build has no identity and permanently uses its name, from
+which its earlier step ids were derived.
+"""
 ParticipantId = NewType("ParticipantId", str)
 """A process in Chandy and Lamport's sense; stable over restarts."""
 AgentId = NewType("AgentId", str)
@@ -42,7 +44,7 @@ Session = NewType("Session", int)
 TopologyVersion = NewType("TopologyVersion", int)
 """Version of the member and channel list; from 1."""
 Term = NewType("Term", int)
-"""Raft term of the leader that gave an order."""
+"""Raft term of the leader that issued a command."""
 Instant = NewType("Instant", int)
 """Nanoseconds since the driver's start; monotonic."""
 Duration = NewType("Duration", int)
@@ -72,8 +74,8 @@ IDENTITY_CHARS = 32
 class ChannelId(NamedTuple):
     """The directed FIFO stream from one participant to another.
 
-    Invariant: ``source != target``. What a participant sends to itself goes from the turn to the mailbox. It is part of the local
-    state, and never in flight.
+    Invariant: ``source != target``. What a participant sends to itself goes from the turn to the mailbox. It is part of
+    the local state, and never in flight.
     """
 
     source: ParticipantId
@@ -141,8 +143,8 @@ def agent_id(text: object) -> AgentId:
     kind, slash, name = text.partition("/")
     if not slash or NAME_PATTERN.fullmatch(kind) is None:
         raise IllegalName("agent", text)
-    if found := re.search(f"[{_NOT_IN_NAMES}]", name):
-        why = f"a name cannot hold {found[0]!a}; encode it, with urllib.parse.quote(name, safe='') for instance"
+    if match := re.search(f"[{_NOT_IN_NAMES}]", name):
+        why = f"a name cannot hold {match[0]!a}; encode it, with urllib.parse.quote(name, safe='') for instance"
     elif not 0 < len(name.encode()) <= AGENT_NAME_BYTES_MAX:
         why = f"a name has 1 to {AGENT_NAME_BYTES_MAX} bytes in UTF-8"
     else:

@@ -1,22 +1,21 @@
 """The cluster's secret and what is derived from it: frame keys, the manifest key, a key pair, bearer tokens.
 
-A cluster has one secret of at least 32 bytes. BLAKE3's key derivation makes independent keys of it, with a context string for each
-purpose. So a token or frame key that leaks tells nothing about another one. A frame key belongs to one channel: somebody who learns
-it can write frames from that source to that target, and no others (T1).
+A cluster has one secret of at least 32 bytes. BLAKE3's key derivation makes independent keys of it, with a context
+string for each purpose. So a token or frame key that leaks tells nothing about another one. A frame key belongs to one
+channel: somebody who learns it can write frames from that source to that target, and no others (T1).
 
 Rules:
     * Nothing here prints a secret or a key: representations are redacted, objects refuse to be pickled.
     * Secrets are compared with what a client sends in constant time.
-    * Roles are separate, not a ladder: the API says which role may do what. A participant's token opens only the control
-      connection.
+    * Roles are separate, not hierarchical: the API says which role may do what. A participant's token opens only the
+      control connection.
 
 Secrets are not rotated. With a new one all participants and coordinators have to start again.
 
 That secret is shared by all processes, unless the cluster has separate keys (`protocol.separate_keys`).
 
-The key pair is the cluster's *authority*. It signs statements that its public half is enough to check.
-Each kind of statement has a purpose, which is
-signed with it, so that a token cannot pass for a manifest.
+The key pair is the cluster's *authority*: its signatures can be verified with the public key alone. Each signed
+statement includes its purpose, so that a token cannot pass as a manifest.
 """
 
 from __future__ import annotations
@@ -54,7 +53,7 @@ _SEPARATE_BYTES_MAX: Final = 256 << 20
 _SEPARATE_MARK: Final = re.compile(
     rb'cleancut_keys\W+(?:participant|coordinators)|"cleancut_keys"\s*:|\A\W*authority\W+[\w+/]{43}='
 )
-"""Tells a file of `protocol.separate_keys`, also a damaged one. A store for secrets may have sorted its fields."""
+"""Detects a `protocol.separate_keys` file, even if it is corrupt or a secret manager has reordered its fields."""
 SAME_FILE: Final = "all need the same secret file, byte for byte"
 
 _FRAME_ROOT: Final = "cleancut v1 frame root"
@@ -79,7 +78,7 @@ class ClusterKeys:
 
     def __init__(self, *, frame_root: bytes, manifest_key: bytes, token_key: bytes, advice: str = SAME_FILE) -> None:
         self.advice = advice
-        """What to tell people if others turn out to have another secret."""
+        """Hint shown to users if another process turns out to have a different secret."""
         self._frame_root = frame_root
         self._manifest_key = manifest_key
         self._signing_key: Ed25519PrivateKey | None = None
@@ -129,15 +128,15 @@ class ClusterKeys:
         return _same(self.sign_manifest(data), signature)
 
     def vouches_for(self, data: bytes) -> bool:
-        """Whether a former secret has signed these bytes, and they were in the store when it was given up."""
+        """Whether these bytes were signed by a former secret and were in the store when it was retired."""
         return False
 
     def covers(self, participant: str) -> bool:
-        """Whether the holder of these keys can be this participant."""
+        """Whether these keys authorize acting as this participant."""
         return True
 
     def lent_to(self, participant: str) -> ClusterKeys:
-        """The keys with which their holder stands in for a participant."""
+        """Return the keys for acting as this participant's recovery worker."""
         return self
 
     def _private_key(self) -> Ed25519PrivateKey:
@@ -165,7 +164,7 @@ class ClusterKeys:
         return self._tokens[role]
 
     def strongest_token(self) -> str:
-        """The token that allows the holder of these keys the most."""
+        """Return the most privileged access token available to these keys."""
         return self._tokens["operator"]
 
     def participant_token(self, participant: ParticipantId) -> str:
@@ -177,11 +176,11 @@ class ClusterKeys:
 
         Every role's token is compared, so that time tells nothing about which one was nearly right.
         """
-        found: Role | None = None
+        matched: Role | None = None
         for role in ROLES:
             if _same(self._tokens[role], token):
-                found = role
-        return "participant" if found is None and self.participant_of(token) else found
+                matched = role
+        return "participant" if matched is None and self.participant_of(token) else matched
 
     def participant_of(self, token: str) -> str:
         """The participant that a token is bound to; "" if it is bound to none, or is wrong."""
@@ -209,24 +208,24 @@ def is_separate(secret: bytes) -> bool:
 
 
 def is_named(participant: str, name: str) -> bool:
-    """Whether a key or token of this name is good for a participant. ``worker-*`` is good for all ids that begin so."""
+    """Whether a key or token name matches a participant id. ``worker-*`` matches every id with that prefix."""
     return fnmatchcase(participant, name)
 
 
 def _advice(secret: bytes) -> str:
-    """Names what an editor may have added. It is not taken off: a cluster may have signed its epochs with just these bytes."""
+    """Describe stray bytes an editor may have added. They are not stripped: epochs may already be signed with them."""
     text = re.fullmatch(rb"[^\x00-\x08\x0e-\x1f]*", secret) and "\ufffd" not in secret.decode(errors="replace")
     if secret.count(0) > len(secret) // 3:
-        odd = "is saved as UTF-16"
+        problem = "is saved as UTF-16"
     elif text and secret.startswith(b"\xef\xbb\xbf"):
-        odd = "begins with a byte order mark"
+        problem = "begins with a byte order mark"
     elif text and secret.startswith((b'"', b"'")):
-        odd = "has quotes around the secret"
+        problem = "has quotes around the secret"
     elif text and secret != secret.strip():
-        odd = "has a line end or blanks around its pass phrase"
+        problem = "has a line end or blanks around its pass phrase"
     else:
         return SAME_FILE
-    return f"the secret file here {odd}, and that counts: {SAME_FILE}"
+    return f"the secret file here {problem}, and that counts: {SAME_FILE}"
 
 
 def check_secret(secret: bytes, where: str) -> None:
@@ -248,7 +247,7 @@ def check_secret(secret: bytes, where: str) -> None:
 
 
 def decode_secret(text: bytes) -> bytes:
-    """Bytes of a secret as it lies in a file: hex, base64 (standard or URL-safe), else the raw bytes.
+    """Decode a secret file's content: hex, base64 (standard or URL-safe), or else raw bytes.
 
     What looks like hex is hex, and what looks like base64 is base64: one file gives the same secret everywhere.
     """
@@ -261,16 +260,17 @@ def decode_secret(text: bytes) -> bytes:
 
 
 def demand_private(setting: str, path: str | os.PathLike[str], mode: int) -> None:
-    """The rule for all files with secrets. The group may read them, since Kubernetes mounts them so with ``fsGroup``.
+    """Check a secret file's permissions. Group read is allowed, because Kubernetes ``fsGroup`` mounts need it.
 
     Raises:
-        ConfigError: The file is open to more.
+        ConfigError: The permissions are too broad.
     """
     if mode & 0o027:
         shown = ascii(os.fspath(path))
         raise ConfigError(
             setting,
-            f"{shown} has mode {stat.S_IMODE(mode):04o}: others can read it or its group can change it; run: chmod 600 {shown}",
+            f"{shown} has mode {stat.S_IMODE(mode):04o}: others can read it or its group can change it; run: "
+            f"chmod 600 {shown}",
         )
 
 
@@ -352,7 +352,7 @@ def _same(expected: str, given: str) -> bool:
 
 
 def sign(keys: ClusterKeys, purpose: str, data: bytes) -> bytes:
-    """The authority's 64 bytes over a statement. The same statement always gets the same ones."""
+    """Return the authority's deterministic 64-byte signature of a statement."""
     return keys.sign_ed25519(_statement(purpose, data))
 
 

@@ -2,9 +2,9 @@
 
 ``cleancut --help`` imports `coordinator`, and with it whatever `coordinator/__init__.py` imports: networkx and aiohttp
 alone are most of a second. So the packages' ``__init__`` files import nothing. Each holds its public names twice: as
-``Name as Name`` under ``if TYPE_CHECKING:``, for type checkers and editors, and in the table given to `lazy_exports`. That
-call stands in the ``else``, because a type checker that saw ``__getattr__`` would let every misspelt name pass. A new name
-also goes into ``public_names.txt`` of the tests, which compare all three.
+``Name as Name`` under ``if TYPE_CHECKING:``, for type checkers and editors, and in the table given to `lazy_exports`.
+That call stands in the ``else``, because a type checker that saw ``__getattr__`` would let every misspelt name pass. A
+new name also goes into ``public_names.txt`` of the tests, which compare all three.
 
 A name that is also a submodule's (``protocol.snapshot``) cannot be exported: the import system sets the submodule as an
 attribute of its package, and which of the two a user saw would depend on what had been imported before.
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 def import_quickly(module: str) -> ModuleType:
-    """Import with the garbage collector off. What an import makes stays for good, so collecting only takes time."""
+    """Import with the garbage collector off. Imported objects live forever, so collecting only wastes time."""
     collects, known = gc.isenabled(), len(sys.modules)
     gc.disable()
     try:
@@ -31,14 +31,15 @@ def import_quickly(module: str) -> ModuleType:
     finally:
         if collects:
             if len(sys.modules) > known and not gc.get_freeze_count():
-                # This pair moves all objects into the oldest generation. Otherwise two collections would walk them there.
+                # This pair moves all objects into the oldest generation. Otherwise two collections would walk them
+                # there.
                 gc.freeze()
                 gc.unfreeze()
             gc.enable()
 
 
 class LazyModule:
-    """Stands for a module, and imports it when a name of it is first used.
+    """A proxy that imports a module on first attribute access.
 
     aiohttp takes as long to import as a whole participant, and only the HTTP API and the HTTP sink need it.
     """

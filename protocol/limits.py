@@ -10,19 +10,19 @@ MIB: Final = 1 << 20
 FRAME_BYTES_MAX: Final = 25 * MIB
 """One channel frame, header and MAC included. A peer can make us buffer this much before its MAC is checked."""
 FRAME_ITEMS_MAX: Final = 65_536
-"""Items in one frame: bounds what a small frame can unfold into."""
+"""Items in one frame. Bounds the number of objects that a small frame can decode to."""
 FRAME_TARGET_BYTES: Final = 256 * KIB
 """A batch is closed at about this size: large enough to amortise header and MAC, small enough to keep latency flat."""
 MESSAGE_BYTES_MAX: Final = 24 * MIB
-"""One encoded agent message: 16 MiB fit as base64 text. Larger things belong into a store, with a reference in the message."""
+"""One encoded agent message; 16 MiB fit as base64. Put larger data in a store and send a reference."""
 METRIC_NAMES_MAX: Final = 100
 """Kinds, and names of steps, that get a histogram of their own at one participant. Each has 18 series."""
 HEADERS_MAX: Final = 32
 HEADERS_BYTES_MAX: Final = 4 * KIB
-"""Names and values of one message's headers. Each message that comes of it has them, too."""
+"""Total size of one message's header names and values. Derived messages inherit them."""
 LABELS_MAX: Final = 16
 LABEL_BYTES_MAX: Final = 200
-"""Labels travel as headers, and so many of this size fit into `HEADERS_BYTES_MAX`."""
+"""Labels are sent as headers, and `LABELS_MAX` labels of this size fit in `HEADERS_BYTES_MAX`."""
 TRACE_STATE_CHARS_MAX: Final = 512
 """The header ``tracestate``, which does not count among the others."""
 CONTROL_BYTES_MAX: Final = 50 * MIB
@@ -42,45 +42,46 @@ CHANNEL_RESEND_NS_MAX: Final = 5_000_000_000
 ACK_DELAY_NS: Final = 5_000_000
 """An acknowledgement waits this long for a frame of the other direction to ride on."""
 SEND_BUFFER_BYTES: Final = 40 * MIB
-"""Frames that wait in one connection's send buffer: above the channel window and the largest frame, so that only a peer that stopped reading
-fills it; frames beyond it are dropped and sent again later."""
+"""Frames that wait in one connection's send buffer: above the channel window and the largest frame, so that only a peer
+that stopped reading fills it; frames beyond it are dropped and sent again later."""
 HANDSHAKES_MAX: Final = 256
-"""Connections that have not proved yet who they are, at one participant: each may hold one small message."""
+"""Unauthenticated connections at one participant. Each may buffer one small message."""
 HTTP_HEAD_BYTES_MAX: Final = 64 * KIB
 """The request or response that opens a participant's WebSocket, with room for the headers of proxies."""
 REDIRECTS_MAX: Final = 10
-"""Redirects on the way to one WebSocket. So many mean a circle."""
+"""Redirects followed for one WebSocket. More indicate a loop."""
 CONTROL_WAITING_MAX: Final = 4_096
-"""Control messages that wait to be sent on one connection: the answers to all that a coordinator may ask at once, and room for
-heartbeats and reports."""
+"""Control messages that wait to be sent on one connection: the answers to all that a coordinator may ask at once, and
+room for heartbeats and reports."""
 EVENTS_WAITING_MAX: Final = 1_000
-"""Events that wait for one slow iteration over a participant's events; the oldest go first."""
+"""Events buffered for one slow consumer of a participant's events. The oldest are dropped first."""
 STRANGERS_REMEMBERED_MAX: Final = 1_000
 """Names under which refused frames are logged once each; beyond it they are only counted."""
 UPLOAD_RETRY_NS: Final = 5_000_000_000
-"""How long a failing store is tried again for one object, at most half of what is left of the epoch's deadline: the reason
-of the failure must reach the coordinators before the deadline does."""
+"""How long a failing store is tried again for one object, at most half of what is left of the epoch's deadline: the
+reason of the failure must reach the coordinators before the deadline does."""
 UPLOADS_MAX: Final = 2
 """Finished packs of one epoch that wait in memory to become durable."""
 RESUME_RETRY_NS: Final = 10_000_000_000
 """A member that could not load suspended agents is asked again after this time. The store may work again by then."""
 RESTORE_DEADLINE_NS: Final = 600_000_000_000
-"""A rollback fails if a participant has not loaded its agents after this long, and another one begins. The largest state can be read
-from a slow store in this time."""
+"""A rollback fails if a participant has not loaded its agents after this long, and another one begins. The largest
+state can be read from a slow store in this time."""
 SLEEPERS_CHECK_NS: Final = 250_000_000
-"""A restore checks the packs of sleeping agents for so long, the newest first. A restart must not grow with their state."""
+"""Time a restore spends checking sleeping agents' packs, newest first. Restart time must not grow with their state."""
 SLEEPERS_FALLBACK_NS_MAX: Final = 600_000_000_000
-"""For damage in sleeping agents all go back by at most so much. Beyond that it is better that only these agents wait."""
+"""Furthest the cluster rolls back to avoid corruption in sleeping agents. Beyond that, only those agents wait."""
 SLEEPERS_FILED_AT: Final = 512
-"""So many sleeping agents have their records in memory. Then these go into a file, which holds the event loop for about 10 ms."""
+"""Sleeping agents' records kept in memory before a flush to a file, which blocks the event loop for about 10 ms."""
 SLEEPER_FILES_MAX: Final = 32
-"""More sleeper files of one host are merged. The first message to a new agent looks into each, for about 20 µs."""
+"""Sleeper files per host before they are merged. A new agent's first message checks each, for about 20 µs."""
 RESTORE_RETRY_NS: Final = 10_000_000_000
 """How long a store that does not answer is asked again before a restore fails; the leader then begins another."""
 PARKED_FRAMES_BYTES_MAX: Final = 4 * MIB
 """Frames of an incarnation or session that this participant does not know yet. More are dropped, and sent again."""
 RECORDING_BYTES_MAX: Final = 256 * MIB
-"""In-flight bytes that one epoch may record at one participant; past it the epoch aborts and memory stays flat (I33)."""
+"""In-flight bytes that one epoch may record at one participant; past it the epoch aborts and memory stays flat
+(I33)."""
 IN_FLIGHT_BYTES_MAX: Final = 64 * MIB
 """Bytes in mailboxes and outgoing channels past which outside input is refused."""
 UNROUTED_MESSAGES_MAX: Final = 10_000
@@ -88,19 +89,19 @@ UNROUTED_MESSAGES_MAX: Final = 10_000
 UNROUTED_BYTES_MAX: Final = 64 * MIB
 """The same in bytes: ten thousand messages of the largest size would be 250 gigabytes."""
 DEAD_LETTERS_MAX: Final = 100_000
-"""Dead letters of one agent, some 50 MB of memory. None is dropped for room: with so many, the agent stops."""
+"""Dead letters per agent, about 50 MB of memory. At the limit the agent stops; none are dropped."""
 DEAD_LETTERS_BYTES_MAX: Final = 64 * MIB
 """The same in bytes of messages, reasons and results of steps."""
 REASON_CHARS_MAX: Final = 2_000
 """Length of the reason that is saved with a dead letter or a stopped agent."""
 TRACEBACK_CHARS_MAX: Final = 4_000
-"""Of a dead letter's traceback: some thirty frames. A longer one loses its middle."""
+"""Length of a dead letter's traceback, about thirty frames. Longer ones are shortened in the middle."""
 TRACEBACKS_MAX: Final = 10_000
-"""An agent with so many dead letters keeps further ones without a traceback, so that these take 40 MB at most."""
+"""Dead letters per agent that keep a traceback, which bounds tracebacks at 40 MB."""
 DECISION_SECONDS: Final = 6.0
-"""So long a retry, drop or resume waits to be durable. The coordinators wait longer for its answer."""
+"""How long a retry, drop or resume waits to become durable. The coordinators' timeout is longer."""
 ASKED_PAUSE_SECONDS_MAX: Final = 3_600
-"""Of a pause for which a server asks with ``Retry-After``. One wrong header must not hold a message for days."""
+"""Longest ``Retry-After`` delay that is honoured. One bad header must not delay a message for days."""
 STEP_SECONDS: Final = 900
 """Time limit of a step that sets none. Clients of language models give up after ten minutes, so theirs comes first."""
 STEP_THREADS_MAX: Final = 256
@@ -114,7 +115,7 @@ EPOCH_HISTORY_MAX: Final = 1_000
 KEPT_EPOCHS_MIN: Final = 2
 """Retention never keeps fewer: the newest epoch may turn out to be damaged."""
 KEPT_EPOCHS_MAX: Final = 10_000
-"""Nor more, beside savepoints. Each kept epoch has some 600 bytes in every snapshot of the ledger."""
+"""Most epochs retained, excluding savepoints. Each takes about 600 bytes in every ledger snapshot."""
 RETIRED_SPANS_MAX: Final = 500
 """Runs of epochs that one ledger command retires. The next round takes the rest."""
 COLLECTOR_JOBS_MAX: Final = 8
@@ -123,26 +124,26 @@ REPACK_BYTES_MIN: Final = 8 * KIB
 """A smaller pack is not repacked: that would free at most one block of a disk."""
 SCRUB_NS: Final = 60_000_000_000
 SCRUB_BYTES: Final = 4 * MIB
-"""A participant reads so much of its last epoch again in `SCRUB_NS`: 6 GB a day, so 1 GB of state takes four hours."""
+"""Bytes of its last epoch that a participant re-verifies per `SCRUB_NS`: 6 GB a day, or four hours per GB."""
 SCRUB_REQUEST_BYTES: Final = 256 * KIB
-"""A smaller pack counts as so much, because buckets charge for each request: 23,000 a day."""
+"""Minimum size counted per pack, because buckets charge per request. This allows 23,000 requests a day."""
 SCRUB_AT_REST: Final = 9
 """Extra intervals of `SCRUB_NS` between two rounds while no epoch commits, so that an idle cluster costs little."""
 SCRUB_AT_REST_ON_BUCKET: Final = 24 * 60 - 1
-"""The same on a bucket: a day. It charges for reads, and guards against rot itself, but not against a rule that deletes."""
+"""The same for a bucket: one day. Buckets charge for reads and prevent bit rot, but not deletion by lifecycle rules."""
 WORK_NAMED_MAX: Final = 5
-"""Pieces of work that are named to somebody who waits for quiet."""
+"""Pending work items reported to a caller that waits for quiescence."""
 RULES_MAX: Final = 32
 """Users' rules in a cluster. Each costs an entry of the ledger for each epoch, and a thread at its hosts."""
 RULE_BACKLOG_MAX: Final = 100
-"""Epochs that are kept for a rule's verdict. A rule that is so far behind goes on at the newest one."""
+"""Epochs retained while they await a rule's verdict. A rule that falls this far behind skips to the newest."""
 RULE_SPANS_MAX: Final = 50
 """Runs of equal verdicts that the ledger remembers of a rule."""
 RULE_AGAIN_NS: Final = 10_000_000_000
-"""If a rule's verdict on the newest epoch is not known, it is asked again after so long."""
+"""Delay before re-evaluating a rule whose verdict on the newest epoch is unknown."""
 SAVEPOINTS_MAX: Final = 256
-"""Savepoints of a cluster. Each one keeps its epoch's record in every snapshot of the ledger, for ever. An archive is better made of
-forks, which need no running cluster."""
+"""Savepoints of a cluster. Each one keeps its epoch's record in every snapshot of the ledger, for ever. An archive is
+better made of forks, which need no running cluster."""
 ABORTED_EPOCHS_REMEMBERED_MAX: Final = 1_024
 """Above the low-water mark; older numbers count as ended by the mark alone."""
 COMMAND_BYTES_MAX: Final = 24 * KIB
@@ -163,7 +164,8 @@ RETIRED_CATALOGS_MAX: Final = 32
 ROLLOUT_GRACE_NS: Final = 30_000_000_000
 """A rollout counts as undone this long after its last worker has gone. That leaves a canary time to restart."""
 ANNOUNCED_MAX: Final = 16
-"""Participants that send their list of agents in several commands, and are not registered yet. The oldest goes first."""
+"""Participants that send their list of agents in several commands, and are not registered yet. The oldest goes
+first."""
 PARTICIPANTS_ENDED_MAX: Final = 1_000
 """Lost and left participants that the ledger remembers; the oldest sessions go first."""
 EPOCH_MEMBER_ROWS_MAX: Final = 20_000
@@ -179,22 +181,23 @@ CHUNK_BYTES_MAX: Final = MESSAGE_BYTES_MAX + MIB
 PACK_TARGET_BYTES: Final = 64 * MIB
 """A pack is closed at about this size; one fsync each."""
 DECOMPRESSED_BYTES_MAX: Final = 32 * MIB
-"""No chunk unfolds into more, whatever its header says."""
+"""Maximum decompressed size of a chunk, regardless of its header."""
 MANIFEST_BYTES_MAX: Final = 256 * MIB
 TABLE_OBJECT_BYTES_MAX: Final = 500 * MIB
 """One object of a store in a table. pg_dump writes two characters for a byte, and cannot write a row of 1 GiB."""
 SPARE_CONNECTION_SECONDS: Final = 10.0
-"""A second connection to a database is closed when it was not needed for so long. Servers allow few of them."""
+"""Idle time after which a spare database connection is closed. Servers allow few connections."""
 PACK_OBJECT_BYTES_MAX: Final = 1024 * MIB
 """A pack that is read as a whole, to be copied."""
 FORK_BYTES_MAX: Final = 64 * KIB
 SNAPSHOT_OBJECT_BYTES_MAX: Final = 512 * MIB
-"""One object of a local snapshot, stored or unfolded. Readers hold it whole, so a damaged or forged one must not be larger.
-One object may have the records of all agents that are awake at a host. Their states and the sleepers are in packs."""
+"""One object of a local snapshot, stored or decompressed. Readers hold it whole, so a damaged or forged one must not be
+larger. One object may have the records of all agents that are awake at a host. Their states and the sleepers are in
+packs."""
 CONTENT_BYTES_MAX: Final = 1024 * MIB
+"""One field's value, mailbox or channel state, joined in memory to be checked or shown."""
 VALUE_BYTES_MAX: Final = CONTENT_BYTES_MAX - 16 * MIB
 """One value of an agent's state, encoded: an epoch keeps it together with its key and small neighbours."""
-"""One field's value, mailbox or channel state, joined in memory to be checked or shown."""
 
 CAPTURE_SLICE_NS: Final = 200_000
 """Background encoding yields to the event loop after this long."""
@@ -219,22 +222,22 @@ RAFT_JOURNAL_REWRITE_BYTES_MIN: Final = 16 * MIB
 LEAD_NS: Final = 2_000_000_000
 """In a database, no other worker leads for this long after the leader's last commit, even if its port is closed."""
 LEAD_BEAT_NS: Final = LEAD_NS // 4
-"""So often the leader renews its lease, and each other worker reads it."""
+"""Interval at which the leader renews its lease and the other workers read it."""
 LEDGER_ROWS_APART: Final = 256
 """Commands between two dumps of the ledger in a database. Those since the last dump but one are kept."""
 LEDGER_ROWS_AT_ONCE_MAX: Final = 32
 """Commands in one commit, which also has to renew the lease in time."""
 SEAT_NS: Final = 5_000_000_000
-"""So often a worker says in the database where its API is. After three times as long it is not listed any more."""
+"""Interval at which a worker publishes its API address in the database. An entry expires after three intervals."""
 LEADERS_SEATS_MAX: Final = 32
-"""The leader knows so many other workers. Any of them may lead next, and must have heard from its watchdog if it is only busy."""
+"""Other workers known to the leader. Any may lead next, so each must hear from its watchdog if it is merely busy."""
 SEATS_TOLD_MAX: Final = 4
-"""Addresses of workers that are told besides the leader's. One that answers is enough."""
+"""Worker addresses handed out in addition to the leader's. One that responds is enough."""
 
 ROLL_CALL_NS: Final = 20_000_000_000
 """Time for all workers to confirm their commits after a database failover. Noticing a dead connection takes 15 s."""
 MARK_KEPT_MAX: Final = 32
-"""Addresses and earlier servers that a database's mark keeps. A worker that has slept through more restarts takes them for a loss."""
+"""Addresses and former servers kept in a database's mark row. A worker that misses more restarts assumes data loss."""
 
 SECRET_BYTES_MIN: Final = 32
 SILENCE_NS: Final = 15_000_000_000
@@ -242,45 +245,49 @@ SILENCE_NS: Final = 15_000_000_000
 LEASE_NS: Final = 3_000_000_000
 """The leader paces its checks, and notices its own pauses, as if the silence timeout were at most this long."""
 RECONNECT_NS: Final = 5_000_000_000
-"""What a new leader adds to the first lease of each participant: 1.5 s until it notices that the old one is gone, and 3 s
-that it may hang at a coordinator that is stopped."""
+"""What a new leader adds to the first lease of each participant: 1.5 s until it notices that the old one is gone, and 3
+s that it may hang at a coordinator that is stopped."""
 EFFECT_LEASE_NS: Final = 3_000_000_000
-"""A step that must not be repeated begins at most so long after its participant last knew that it was not replaced. It is
-long enough for a renewal from a remote store, and short enough to wait for after a takeover."""
+"""How long after last confirming that it was not replaced a participant may start a non-repeatable step. Long enough
+for a renewal from a remote store, and short enough to wait out after a takeover.
+"""
 EFFECT_LEASE_MARGIN_NS: Final = 1_000_000_000
-"""A new host waits so much longer, so that a call from the last moment of the old lease reaches its service first."""
+"""Extra wait of a new host, so that a call made at the very end of the old lease reaches its service first."""
 BRIEF_EFFECT_LEASE_NS: Final = 1_000_000_000
 """The effect lease with ``database=``, where a renewal takes one query. Its margin is half as long."""
 WARY_NS: Final = 60_000_000_000
-"""For so long after a worker was lost, its agents note their messages in the database before their turns begin. A client sends
-a message that was not acknowledged again well within that."""
+"""For this long after a worker is lost, its agents record each message in the database before handling it. Clients
+resend unacknowledged messages well within this time.
+"""
 WARY_WRITES_MAX: Final = 1_000
-"""The event loop waits for each such note, so a worker makes at most so many for each loss."""
+"""Such writes per lost worker. Each one blocks the event loop."""
 WARY_MESSAGES_MAX: Final = 4_096
-"""So many messages fit one note, and so many suspects go to the next worker."""
+"""Messages in one such write, and suspected poison messages passed to the next worker."""
 HEARTBEAT_NS: Final = 500_000_000
 EPOCH_DEADLINE_NS: Final = 60_000_000_000
 
 PROPOSALS_IN_FLIGHT_MAX: Final = 64
 """Ledger commands of one leader on their way: a quarter of the results that the ledger remembers for it."""
 REPORT_WAIT_NS: Final = 100_000_000
-"""A report waits so long for the seal to carry it. A slower epoch hardly feels one more entry, and people do not feel the delay."""
+"""How long a report waits to be batched with the seal. For slower epochs, an extra ledger entry is negligible."""
 PROPOSAL_RETRY_NS: Final = 100_000_000
 """A command that was refused or whose fate is unknown is proposed again after this long: a fraction of an election."""
 ROLLBACKS_REMEMBERED_MAX: Final = 100
 """Rollbacks whose history stays in the ledger."""
 RENAMES_MAX: Final = 64
-"""Agents that one restore gives another name."""
+"""Agents that one restore can rename."""
 RENAMES_CARRIED_MAX: Final = 1_024
-"""The same of a rollback that carries on what earlier ones have renamed."""
+"""Renames that a rollback can carry over from earlier restores."""
 DROPPED_MAX: Final = 64
-"""Agents that one restore gives up because nobody takes them."""
+"""Agents that one restore can drop because no participant hosts them."""
 LEAVE_OUT_TOKENS_MAX: Final = 200
 """Inputs that one restore leaves out by their tokens, and that its preview lists. They take 4 kB of its command."""
 LEFT_OUT_KEPT_MAX: Final = 4_096
-"""Tokens that the ledger remembers as left out; all input after an epoch counts as one. Each participant is sent them."""
+"""Tokens that the ledger remembers as left out; all input after an epoch counts as one. Each participant is sent
+them."""
 RESTORE_NAMES_BYTES_MAX: Final = COMMAND_BYTES_MAX - 7 * KIB
-"""Ids that one restore renames or gives up, as ASCII JSON. The rest of its command holds the longest cause and all fences."""
+"""Ids that one restore renames or gives up, as ASCII JSON. The rest of its command holds the longest cause and all
+fences."""
 FENCES_MAX: Final = 16
 """Fence points of a cluster: stores and sinks."""
 KINDS_MAX: Final = 256
@@ -290,30 +297,34 @@ HOSTED_KINDS_MAX: Final = 32
 SHARD_STAYS_MAX: Final = 128
 """Moves of shards whose former host the ledger knows by name. Older ones count as from an unknown host."""
 UNDECLARED_NS: Final = 3_000_000_000
-"""After a missing agent is reported, a participant that declares its kind has so long to come. Then a taker begins it."""
+"""Time for a participant that declares a missing agent's kind to join. Then one that takes the kind creates the agent.
+"""
 SUSPECT_NS: Final = 1_000_000_000
-"""A participant is lost if its control connection has closed and it is not back after this long. It dials again within 0.1 s, and
-once more if that coordinator does not lead."""
+"""A participant is lost if its control connection has closed and it is not back after this long. It dials again within
+0.1 s, and once more if that coordinator does not lead."""
 PROBE_PAUSE_NS: Final = 50_000_000
-"""Pause before the leader asks again whether a participant still listens. A process that dies closes one socket after the other, and its
-control connection may be the first."""
+"""Pause before the leader asks again whether a participant still listens. A process that dies closes one socket after
+the other, and its control connection may be the first."""
 ROLLBACK_PAUSE_NS: Final = 500_000_000
-"""Between the second and the third rollback to one epoch, then twice as long each time: a crash loop must not keep the store busy."""
+"""Backoff before the third rollback to one epoch; it then doubles. A crash loop must not keep the store busy."""
 ROLLBACK_PAUSE_NS_MAX: Final = 30_000_000_000
 SERIES_INTERVAL_NS_MIN: Final = 500_000_000
-"""A series of crashes shortens the time between epochs down to this. To find a crash and to restore take about as long."""
+"""Repeated crashes shorten the epoch interval down to this. Detecting a crash and restoring take about as long."""
 SERIES_QUIET_EPOCHS: Final = 16
-"""That time is at least the time since the last rollback divided by this. So it is the policy's again after so many intervals."""
+"""The interval is at least the time since the last rollback divided by this, so it recovers after this many intervals.
+"""
 RELAY_NOTE_NS: Final = 100_000_000
-"""A participant without agents notes this often how far its input has arrived. Each note may cost an fsync."""
+"""Interval at which a participant without agents records its input's delivery position. Each write may cost an fsync.
+"""
 RELAY_WAITING_NOTE_NS: Final = 1_000_000_000
-"""The same while input waits for a host, because then each note lists that input."""
+"""The same while input is waiting for a host, because each write then lists that input."""
 RELAY_END_SECONDS: Final = 2.0
 """When it stops, it waits this long for its input to arrive. The rest stays on its disk until it is back."""
 FULL_DISK_RETRY_SECONDS: Final = 0.2
-"""A write to a full disk is tried this often, until there is room or the process ends. Nothing announces free room."""
+"""Retry interval for writes to a full disk. Polling is needed because nothing signals free space."""
 SAME_SIGNAL_SECONDS: Final = 0.05
-"""Signals within this long count as one: a wrapper such as ``timeout`` passes on a signal that the whole group has got."""
+"""Signals within this long count as one: a wrapper such as ``timeout`` passes on a signal that the whole group has
+got."""
 EPOCH_FIRST_NS: Final = 5_000_000_000
 """Participants without agents that come and go wait at most this long for an epoch that they have held up."""
 TOPOLOGY_SETTLE_NS: Final = 50_000_000
@@ -326,7 +337,8 @@ STORE_RETRY_NS: Final = 100_000_000
 """First pause before a store is asked again; doubles up to the maximum."""
 STORE_RETRY_NS_MAX: Final = 2_000_000_000
 BUCKET_TRIES_MAX: Final = 6
-"""Tries of one request to a bucket, with about a second of pauses in all. The callers, who know the deadline, outlast longer faults."""
+"""Tries of one request to a bucket, with about a second of pauses in all. The callers, who know the deadline, outlast
+longer faults."""
 BUCKET_SILENCE_SECONDS_MAX: Final = 10.0
 """A request to a bucket fails if the server is silent for this long. Several tries fit into an epoch's deadline."""
 BUCKET_BYTES_PER_SECOND_MIN: Final = 128 * KIB
@@ -334,60 +346,68 @@ BUCKET_BYTES_PER_SECOND_MIN: Final = 128 * KIB
 REPORTED_HEAD_BYTES_MAX: Final = 256 * KIB
 """The object with the head of a local snapshot travels in the report up to this size. Heartbeats wait behind it."""
 BUCKET_READS_MAX: Final = 64
-"""Requests that one reader has under way at a bucket. Each needs a connection."""
+"""Concurrent bucket requests per reader. Each needs a connection."""
 READ_THREADS_MAX: Final = 128
 """Threads of one process for such requests, beside the readers' own. A thread ends with its work."""
 FORSAKE_AFTER_NS: Final = 5_000_000_000
-"""A sealed epoch whose parts are damaged or gone is forsaken after this long. A store that fails only for a moment works again by then.
-No other epoch starts meanwhile."""
+"""A sealed epoch with corrupt or missing parts is abandoned after this long, which outlasts transient store failures.
+No other epoch starts meanwhile.
+"""
 FORSAKE_REFUSALS_MIN: Final = 3
-"""It is not forsaken before this many attempts in a row have found the same."""
+"""Consecutive attempts that must fail in the same way before the epoch is abandoned."""
 EFFECTS_MAX: Final = 1_000_000
-"""Entries that one effect ledger has in memory: half a gigabyte. Redis has all there, a local ledger hardly any that have ended."""
+"""In-memory entries of one effect ledger: half a gigabyte. Redis holds all entries; a local ledger few finished ones.
+"""
 EFFECTS_RECENT: Final = 1_000
-"""With so many entries in memory, a local effect ledger moves those that have ended to its archive. A start reads only the others."""
+"""At this many in-memory entries, a local effect ledger archives the finished ones. Startup reads only the rest."""
 EFFECTS_RECENT_BYTES: Final = 32 * MIB
 """The same, by the size of its log."""
 UNDONE_LOADED_MAX: Final = 10_000
 """If an archive has more entries of undone turns, each is read only when a turn may need it."""
 UNDONE_LOADED_BYTES_MAX: Final = 32 * MIB
 GAPS_CLOSED_MAX: Final = 64
-"""Names of closed gaps that the ledger keeps. Each participant is told all when it registers. A forgotten one can only open again."""
+"""Names of closed gaps that the ledger keeps. Each participant is told all when it registers. A forgotten one can only
+open again."""
 LEDGERS_CARRIED_MAX: Final = 64
-"""Effect ledgers that are remembered by name for one agent: those of lost disks and former hosts. More are remembered as one."""
+"""Effect ledgers that are remembered by name for one agent: those of lost disks and former hosts. More are remembered
+as one."""
 EFFECT_RESULT_BYTES_MAX: Final = 1 * MIB
 """One answer, or one result that a person gives or is shown."""
 STEP_RESULT_BYTES_MAX: Final = 500 * MIB
 """One step's result. It is copied several times on its way to the disk, while the event loop waits."""
 REDIS_RESULT_BYTES_MAX: Final = 32 * MIB
-"""The same with the effect ledger in Redis, which serves nobody else meanwhile: about a second of the five that a call may take."""
+"""The same with the effect ledger in Redis, which serves nobody else meanwhile: about a second of the five that a call
+may take."""
 TURN_RESULTS_BYTES_MAX: Final = VALUE_BYTES_MAX
 """The results of all steps of one turn: an epoch that meets the turn holds them as one value."""
 EFFECT_KEY_BYTES_MAX: Final = 1_024
 """Key of one step or question: it is kept with its entry, and in cuts."""
 EFFECT_SHOWN_CHARS_MAX: Final = 1_000
-"""A step's arguments as people are shown them."""
+"""Length of a step's arguments as displayed."""
 CONSULT_BYTES_MAX: Final = 2 * MIB
-"""One page of a participant's answer to an operator. The longest result that is shown fits, and the control connection is not held up."""
+"""One page of a participant's answer to an operator. The longest result that is shown fits, and the control connection
+is not held up."""
 CONSULT_ROW_BYTES_MAX: Final = 256 * KIB
 """One effect, question or turn in such an answer; longer ones lose their longest parts."""
 RUNNING_LISTED_MAX: Final = 10_000
-"""Messages in mailboxes that a participant names for one list of tasks. Each takes some microseconds of its event loop."""
+"""Messages in mailboxes that a participant names for one list of tasks. Each takes some microseconds of its event
+loop."""
 CONSULT_ROWS_MAX: Final = 1_000
 """Rows of one page."""
 WAITING_LISTED_MAX: Final = 20
 """Agents that a heartbeat names as waiting for somebody's decision; the rest is a count."""
 ANSWERED_CALLS_MAX: Final = 100_000
-"""Answered calls since the newest epoch that a process notes, to name them if a rollback undoes them: about 40 MB."""
+"""Calls answered since the newest epoch that a process tracks, to report them if a rollback undoes them: about 40 MB.
+"""
 UNDONE_CALLS_ALERT_NS: Final = 3_600_000_000_000
-"""The alert about them lasts so long: enough to call somebody. The log keeps their tokens."""
+"""Duration of the undone-calls alert: long enough to page an operator. The log keeps their idempotency keys."""
 ALERTS_LISTED_MAX: Final = 20
 """Alerts of one kind that a heartbeat names; the rest is a count."""
 ALERT_DETAIL_CHARS_MAX: Final = 400
 """The text of one alert: room for a handler, a file and an error. A heartbeat with all alerts has some 60 KB."""
 PEER_LOOK_NS: Final = 500_000_000
 PEER_SILENT_LOOKS: Final = 7
-"""A peer from which nothing has come at so many looks in a row is an alert: after 4 s at most. An idle connection has a ping every 2.2 s."""
+"""Consecutive silent checks before a peer raises an alert: at most 4 s. Idle connections ping every 2.2 s."""
 MISSING_AGENT_NS: Final = 2_000_000_000
 """How long messages wait for an agent that nobody hosts until that is reported. Participants that start together
 join within this time."""
@@ -396,96 +416,100 @@ QUESTION_BYTES_MAX: Final = 64 * KIB
 CALLS_PER_TURN_MAX: Final = 10_000
 """Each cut saves the calls of a running turn, with their answers."""
 CANCEL_COMMITS_MAX: Final = 256
-"""Commits without a step that a handler may make while an order to cancel is written, and that a later run makes again."""
+"""Commits without a step that a handler may make while a cancellation is being written, and that a replay repeats."""
 EARLY_CANCELS_MAX: Final = 256
-"""Orders to cancel that one agent keeps for messages that have not come. Each cut saves them, and most never come."""
+"""Cancellations that an agent keeps for messages that have not arrived. Every cut saves them, and most never match."""
 STREAM_ITEM_BYTES_MAX: Final = 256 * KIB
 """One item of a stream. Listeners are told that they have missed a larger one."""
 STREAM_BYTES_MAX: Final = 8 * MIB
-"""Memory of one stream: about 40,000 words. Beyond it the oldest items make room."""
+"""Memory of one stream: about 40,000 words. Beyond it the oldest items are evicted."""
 STREAMS_BYTES_MAX: Final = 64 * MIB
 """Memory of all streams of a participant. Beyond it the stream that has been silent longest is emptied."""
 STREAMS_MAX: Final = 16_384
 """Streams whose numbers a participant remembers, also after their items are gone."""
 STREAM_KEPT_NS: Final = 60_000_000_000
-"""The items of a call that has ended are kept at least so long after the last one."""
+"""Minimum time that a finished call's stream is kept after its last item."""
 STREAM_PEER_BYTES_PER_SECOND: Final = 4 * MIB
 """What the turns of one participant may stream to callers at others."""
 CALL_SECONDS: Final = 900
 """The default timeout of a turn's call. It is longer than the default retries of the other agent."""
 PROBE_FIRST_NS: Final = 500_000_000
-"""A turn that has waited so long for an answer looks for a circle. Most calls end before, and cost no probe."""
+"""Wait before a calling turn probes for a deadlock. Most calls finish sooner and need no probe."""
 PROBE_PAUSE_NS_MAX: Final = 10_000_000_000
-"""It looks again with growing pauses, since a restart may lose a probe."""
+"""Maximum backoff between deadlock probes. They are repeated because a restart can lose one."""
 CIRCLE_AGENTS_MAX: Final = 256
-"""A probe with so many calls still fits into a message. A longer circle ends with a timeout."""
+"""Longest call cycle whose probe fits in a message. Longer cycles end with a timeout."""
 DEADLOCK_ALERT_NS: Final = 600_000_000_000
-"""A circle is named for so long after it was broken, so that people see it."""
+"""How long a deadlock alert lasts after the cycle was broken, so that operators see it."""
 IDLE_AFTER_SECONDS: Final = 120.0
 """Default of ``idle_after``. A person who reads an answer and writes again finds the agent still in memory."""
 SLEEPING_MESSAGES_MAX: Final = 64
-"""An agent with more waiting messages stays in memory, where backpressure counts them. Its record names each of them."""
+"""An agent with more waiting messages stays in memory, where backpressure counts them. Its record names each of
+them."""
 ASKED_AGAIN_SECONDS: Final = 60.0
-"""An answer waits so long for its sleeping turn, which alone can check it. Thousands may be waking before it."""
+"""How long an answer waits for its suspended turn to wake and validate it. Thousands may be waking ahead of it."""
 WAKE_READERS_MAX: Final = 8
 """Threads that read waking agents. They leave half of the store's threads to epochs."""
 WAKE_PAUSE_NS_MAX: Final = 5_000_000_000
-"""Between two attempts to wake an agent. So work goes on soon after the store is back."""
+"""Maximum backoff between attempts to wake an agent, so that work resumes soon after the store recovers."""
 READ_SECONDS: Final = 5
-"""A read-only handler may wait so long. With the time for the store, it stays within a coordinator's wait for an input."""
+"""Timeout of a read-only handler. Including store access, it stays within a coordinator's input timeout."""
 READS_MAX: Final = 10_000
 """Reads of agents that one participant answers at a time. The others are asked again."""
 FORGOTTEN_REPLY_NS: Final = 60_000_000_000
-"""The last replies of a forgotten agent stay in memory for so long, for callers who have lost their connection."""
+"""How long a deleted agent's last replies stay in memory, for callers that lost their connection."""
 REPLIES_MAX: Final = 10_000
 """Replies to calls from outside that one agent keeps, for callers that ask again."""
 REPLIES_BYTES_MAX: Final = 16 * MIB
 REPLY_WAIT_SECONDS_MAX: Final = 300
-"""One HTTP request waits at most so long for a reply. Proxies rarely allow more."""
+"""Longest wait of one HTTP request for a reply. Proxies rarely allow more."""
 REPLY_WAITING_MAX: Final = 768
-"""HTTP requests that wait for replies at one coordinator. Their answers fit into the queue of one control connection."""
+"""HTTP requests that wait for replies at one coordinator. Their answers fit into the queue of one control
+connection."""
 STEPS_PER_TURN_MAX: Final = 10_000
-"""Steps and questions of one turn: a loop without end ends with an error."""
+"""Steps and questions per turn, so that an infinite loop fails with an error."""
 PAUSES_RECORDED_MAX: Final = 64
-"""Timers of one lane that a trail keeps between two ends. A lane that polls for hours must not fill the journal."""
+"""Timers per task that the replay history keeps between two outcomes. Hours of polling must not fill the journal."""
 SIGHTS_MAX: Final = 50_000
-"""A longer trail keeps no more timers. Its ends are bounded by the steps and calls that a turn may make."""
+"""Replay history length beyond which timers are not recorded. Outcomes are bounded by the step and call limits."""
 COMMIT_WAIT_TOLD_SECONDS: Final = 30.0
-"""If ``ctx.commit()`` has waited so long for the rest of its turn, the log says for what. Most steps take less."""
+"""After this long, a waiting ``ctx.commit()`` logs what it is waiting for. Most steps take less."""
 PARKING_WAIT_SECONDS_MAX: Final = 300
-"""So long a step in doubt lets the tools beside it work, before it parks their turn. One of them may be waiting for it."""
+"""How long a step in doubt lets concurrent tools run before it parks the turn. One of them may be waiting for it."""
 HELD_VALUES_MAX: Final = 256
 """Values of one keyed field that a handler may hold across a commit. Each commit encodes them all."""
 STRANDS_PATIENCE_SECONDS: Final = 1.0
-"""An error in a task or thread of a turn has so long to reach its handler. Then the handler is cancelled for it."""
+"""Time for an error in a turn's child task or thread to reach the handler, after which the handler is cancelled."""
 REPLAY_PATIENCE_SECONDS: Final = 5.0
-"""For so long a turn that runs again may sleep or do I/O of its own, before it counts as having taken another way."""
+"""How long a replayed turn may sleep or do its own I/O before it is considered to have diverged."""
 ROLLBACK_TOLD_SECONDS: Final = 2.0
-"""An epoch waits so long for the effect ledger to learn of the rollback before it. Then it is aborted with that cause."""
+"""How long an epoch waits for the effect ledger to record the preceding rollback before it aborts."""
 EFFECTS_LOG_REWRITE_BYTES_MIN: Final = 4 * MIB
 """A smaller effect log is not rewritten to get rid of old entries."""
 INPUT_LOG_BYTES_MAX: Final = 256 * MIB
-"""Size of one participant's input log. When half of it is taken, only the input behind the last few committed epochs is kept. When
-it is full, only that behind the newest one is kept, and new input is refused."""
+"""Size of one participant's input log. When half full, it keeps only the input after the last few committed epochs.
+When full, it keeps only the input after the newest, and rejects new input.
+"""
 LOG_HEADER_BYTES_MAX: Final = 4 * KIB
 """A log segment's header: names and numbers."""
 LOG_BATCH_BYTES_MAX: Final = 1024 * MIB
 """One batch of a log: turns of one group commit. What one turn writes is bounded by memory, not by this."""
 LOG_RECORD_BYTES_MAX: Final = LOG_BATCH_BYTES_MAX - 16 * MIB
-"""One record, or all records with which a log begins anew: they are one batch."""
+"""One record, or all initial records of a restarted log, which are written as one batch."""
 LOGGED_STATE_BYTES_MAX: Final = 16 * MIB
-"""State from ``__init__`` or a migration that an agent's first turn logs. Encoding more would hold the event loop for too long.
-Until an epoch has a larger one, only code with the same state version can replay that agent's turns."""
+"""State from ``__init__`` or a migration that an agent's first turn logs. Encoding more would hold the event loop for
+too long. Until an epoch has a larger one, only code with the same state version can replay that agent's turns."""
 LOG_BATCH_TARGET_BYTES: Final = 4 * MIB
 """A batch that waits for the disk takes no more than this, so that the write after it can begin sooner."""
 LOG_UNSYNCED_SECONDS: Final = 0.02
-"""So long the end of a step waits for the next record that must be durable, to share its sync. Only a power cut within this time
-leaves the step in doubt."""
+"""How long a step's outcome waits to share an fsync with the next durable record. Only a power failure within this time
+leaves the step in doubt.
+"""
 LOG_SEGMENT_BYTES: Final = 4 * MIB
 """From this size on a log continues in a new segment. Records are dropped segment by segment, and a start has the
 newest one in memory."""
 OWN_CHECKPOINT_BYTES: Final = 8 * MIB
-"""Default of ``own_checkpoints``. So much of a log of turns is replayed in well under a second."""
+"""Default of ``own_checkpoints``. This much turn log replays in well under a second."""
 LOG_SEGMENTS_MAX: Final = 100_000
 """Segments that a log is read back from: 400 GB. More is an error, not a loop."""
 BOOT_ID_CHARS_MAX: Final = 64
@@ -494,9 +518,10 @@ ADDRESS_CHARS_MAX: Final = 512
 
 # Workspaces
 WORKSPACE_BYTES_MAX: Final = 2048 * MIB
-"""Files of one workspace that are not ignored. An agent that comes to another host waits until all of them are there."""
+"""Files of one workspace that are not ignored. An agent that comes to another host waits until all of them are
+there."""
 WORKSPACE_FILES_MAX: Final = 500_000
-"""Its files, links and folders. Each save looks at all of them, and each takes memory while the agent is awake."""
+"""Files, links and folders per workspace. Every save scans them all, and each takes memory while the agent is awake."""
 EDITED_PATHS_MAX: Final = 1_000
 """Paths with outside edits in an agent's record. Beyond that, their folders stand for them."""
 SHARED_BLOBS_MAX: Final = 500_000
@@ -506,9 +531,9 @@ SHARING_AGENTS_MAX: Final = 32
 GIT_INDEX_BYTES_MAX: Final = 128 * MIB
 """Git's index is read whole. One with `WORKSPACE_FILES_MAX` files has about half of this."""
 LEFT_PROGRAMS_SECONDS: Final = 30.0
-"""An agent waits so long for a program that a step has left in its workspace when it was cut off. It may be a server."""
+"""How long an agent waits for a process that an interrupted step left running in its workspace. It may be a server."""
 WORKSPACE_DEPTH_MAX: Final = 100
-"""Folders within each other. Each level holds a descriptor while it is read."""
+"""Folder nesting depth. Each level holds a file descriptor while it is read."""
 IGNORE_FILE_BYTES_MAX: Final = MIB
 """One ``.gitignore``. Each new path is compared with all of its lines."""
 DIFF_FILES_MAX: Final = 200
@@ -521,16 +546,17 @@ DIFF_STEPS_MAX: Final = 3_000_000
 """Comparisons of lines in the search for a short difference of one file, which take about a second."""
 
 UNDO_TURNS_MAX: Final = 20_000
-"""Turns that an agent keeps for undo, whatever its ``undo=`` says. Timers and commits give one input any number of them."""
+"""Turns that an agent keeps for undo, whatever its ``undo=`` says. Timers and commits give one input any number of
+them."""
 UNDO_AGENTS_MAX: Final = 200
-"""Agents that go back together. Each of them waits for all behind it."""
+"""Agents in one undo. Each waits for all those after it."""
 UNDO_ROWS_MAX: Final = 200
 """Rows of each list in a preview. The others are counted."""
 UNDO_RESULTS_BYTES_MAX: Final = 256 * KIB
 """Step results in the undo record of one turn, which is in memory. Further ones are read from the effect ledger."""
 UNDO_LOOK_SECONDS: Final = 10
-"""An agent that does not say within this time what it keeps cannot go along."""
+"""An agent that does not report its undo records within this time cannot take part in the undo."""
 UNDO_PAUSES: Final = (0.05, 0.25, 0.7, 2.0)
-"""Seconds between an order's looks at a busy agent, which may just be ending a cancelled call."""
+"""Delays, in seconds, between an undo's polls of a busy agent, which may just be finishing a cancelled call."""
 COPY_BYTES_MAX: Final = MESSAGE_BYTES_MAX - 4 * MIB
 """The fields of a copy travel in one message. Its files do not."""

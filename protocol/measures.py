@@ -1,4 +1,4 @@
-"""What a participant tells of its work, for its metrics."""
+"""The measurements behind a participant's metrics."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ class Times:
 
     def __init__(self) -> None:
         self.counts = [0] * 64
-        """At n: how many were below 2**n, and not below the bound before."""
+        """Bucket n counts the durations below 2**n that are not in a lower bucket."""
         self.total = 0
 
     def add(self, ns: int) -> None:
@@ -27,14 +27,14 @@ class Times:
 
 
 class TimesByName(dict[str, Times]):
-    """Makes a histogram for each name that is asked for. A program may make names up, so later ones share one."""
+    """Creates a histogram per name on demand. To bound cardinality, names beyond the limit share one."""
 
     def __missing__(self, name: str) -> Times:
         return self.setdefault(name if len(self) < METRIC_NAMES_MAX else OTHERS, Times())
 
 
 class Measures(NamedTuple):
-    """At one moment."""
+    """A point-in-time view of a participant's metrics."""
 
     statistics: Mapping[str, int]
     """As `Participant.statistics`."""
@@ -43,4 +43,4 @@ class Measures(NamedTuple):
     steps: Mapping[str, Times]
     """Attempts, by the name of the step."""
     mailboxes: Mapping[str, list[int]]
-    """By kind: the length of each agent's that is awake."""
+    """Mailbox lengths of the agents in memory, by kind."""

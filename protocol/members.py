@@ -1,4 +1,4 @@
-"""Members of a cluster, and where their streams stood when their session began."""
+"""Cluster members, and their stream positions at the start of their sessions."""
 
 from __future__ import annotations
 
@@ -17,25 +17,26 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     targets: tuple[str, ...] | None = None
     """Participants it sends to; None: all other members."""
     fresh: int = 0
-    """How often its agents have begun anew while others went on. The ids of their first messages are derived from it, so that they differ
-    from those of before. A rollback does not change it, so work that is done again has the same ids."""
+    """How often its agents restarted from scratch while others continued. Their first message ids derive from it, so
+    they differ from earlier ones. A rollback does not change it, so replayed work keeps its ids.
+    """
     fresh_of: tuple[tuple[str, int], ...] = ()
-    """Agents with another number: those that came from other participants, or were given up alone."""
+    """Per-agent overrides of `fresh`, for agents that moved here or were abandoned individually."""
     line: int = 0
-    """Number of the line (`protocol.channels.resumption`): the session with which its streams began; 0: this one."""
+    """Its lineage (`protocol.channels.resumption`): the session in which its streams started; 0 for this one."""
     streams: tuple[StreamEnd, ...] = ()
-    """Where its streams stood when this session took over; empty if it begins its line."""
+    """Its stream positions when this session took over; empty if it starts a new lineage."""
     leaving: bool = False
     """It has stopped its agents, to hand them over. The others hold their messages for them."""
     resumed: str = ""
-    """Ticket of the last order by which it got suspended agents in this incarnation; "": it got none."""
+    """Ticket of the last `Resume` command that gave it suspended agents in this incarnation; empty if none."""
     hosts: tuple[str, ...] = ()
-    """Kinds whose agents it begins on demand."""
+    """The kinds of on-demand agents that it hosts."""
     shards: Shards = NO_SHARDS
     releasing: Shards = NO_SHARDS
     """Those of its shards that it has stopped, to hand them over. The others hold their messages for them."""
     drained: bool = False
-    """Nothing is on its way to these shards any more. The member holds its own messages for them, too."""
+    """No messages are in flight to the `releasing` shards. The member also holds back its own messages to them."""
 
     def holds(self, agent: str) -> bool:
         """Whether an agent is placed here, by its name or by its shard."""
@@ -43,11 +44,11 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class StreamEnd(msgspec.Struct, frozen=True, array_like=True):
-    """Where the two streams between a participant and one peer stand, by the participant's log."""
+    """The logged positions of the two streams between a participant and one peer."""
 
     peer: str
     line: int
-    """The peer's line."""
+    """The peer's lineage."""
     sent: int
     """Number of the last item sent to the peer. Items up to here that are not acknowledged are sent again."""
     received: int

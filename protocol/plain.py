@@ -1,7 +1,8 @@
 """The base of machines' events and effects.
 
-They are structs, not dataclasses. A module of 35 dataclasses with slots takes 25 ms of CPU at every start of a process, and one of
-structs takes 2. When a participant has died, everybody waits for this start. An instance is made in a third of the time, too.
+They are structs, not dataclasses. A module of 35 dataclasses with slots takes 25 ms of CPU at every start of a process,
+and one of structs takes 2. When a participant has died, everybody waits for this start. An instance is made in a third
+of the time, too.
 """
 
 from __future__ import annotations

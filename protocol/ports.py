@@ -42,7 +42,7 @@ class ObjectStore(Protocol):
     def replace(self, key: str, data: bytes) -> None:
         """Replace an object in one step, so that the key is never empty. Durable on return.
 
-        It mends a damaged object, or repacks a pack. Nothing else ever changes an object.
+        Used only to repair a corrupt object or to repack a pack. Objects are otherwise immutable.
         """
         ...
 
@@ -68,37 +68,40 @@ class ObjectStore(Protocol):
 
 
 class Distant(Protocol):
-    """The attribute ``distant`` of a store at which each request costs a round trip.
+    """Parallel reads and index caching for remote stores, which expose this as their ``distant`` attribute.
 
-    Other stores are read one request after the other: a local folder gains nothing from threads, and a simulation must have none.
+    Other stores are read sequentially: a local folder gains nothing from threads, and a simulation must not use any.
     """
 
     def side_by_side(self, work: Callable[[_Item], _Result], items: Iterable[_Item]) -> list[_Result]:
-        """The results, in the order of the items. After an error no further item is begun, and that of the earliest is raised."""
+        """Map `work` over the items in parallel, in order. On error, start no more and raise the earliest item's."""
         ...
 
     def index(self, pack: str) -> tuple[int, bytes] | None:
-        """A pack's size, and its bytes from the index on, if they are remembered. The pack may have been repacked since."""
+        """A pack's size, and its bytes from the index on, if they are remembered.
+
+        The pack may have been repacked since.
+        """
         ...
 
     def remember(self, pack: str, size: int, end: bytes) -> None:
-        """Keep that for a while."""
+        """Cache a pack's size and index."""
         ...
 
     def forget(self, pack: str) -> None:
-        """What is remembered of this pack may be wrong."""
+        """Invalidate a pack's cached index."""
         ...
 
 
 def distant(store: ObjectStore) -> Distant | None:
-    """See `Distant`."""
+    """Return the store's `Distant` interface, or None for a local store."""
     return getattr(store, "distant", None)
 
 
 def side_by_side(store: ObjectStore, work: Callable[[_Item], _Result], items: Iterable[_Item]) -> list[_Result]:
-    """Do work that reads this store for each item: all at once if the store is distant."""
-    far = distant(store)
-    return list(map(work, items)) if far is None else far.side_by_side(work, items)
+    """Map `work`, which reads this store, over the items: in parallel if the store is remote."""
+    remote = distant(store)
+    return list(map(work, items)) if remote is None else remote.side_by_side(work, items)
 
 
 class FrameSink(Protocol):
@@ -130,7 +133,10 @@ class Transport(Protocol):
         ...
 
     def set_peers(self, peers: dict[str, str]) -> None:
-        """Connect to these participants (id -> address), and drop all others. Connections that break come back by themselves."""
+        """Connect to these participants (id -> address), and drop all others.
+
+        Connections that break come back by themselves.
+        """
         ...
 
     def send(self, peer: str, frame: bytes) -> bool:
@@ -138,5 +144,5 @@ class Transport(Protocol):
         ...
 
     async def close(self) -> None:
-        """Send what waits, for at most a second, and end."""
+        """Flush pending frames for at most a second, then close."""
         ...

@@ -1,4 +1,4 @@
-"""Reads the name of a PostgreSQL database as people paste it: from libpq, SQLAlchemy, Prisma, JDBC or a provider's console. Pure."""
+"""Parses PostgreSQL connection strings in libpq, SQLAlchemy, Prisma, JDBC and provider notations. No I/O."""
 
 from __future__ import annotations
 
@@ -10,22 +10,29 @@ from protocol.errors import ConfigError
 
 _SCHEME: Final = re.compile(r"(?:jdbc:)?postgres(?:ql)?(?:\+\w+)?://", re.IGNORECASE)
 _KEYWORDS: Final = re.compile(r"[a-z_]+\s*=(?!\s*['\"]?[\w+:]+://)")
-"""``DATABASE_URL=postgresql://...``, a whole line of an env file, is none."""
+"""Matches libpq's keyword form, but not an env file line such as ``DATABASE_URL=postgresql://...``."""
 _NO_FOLDER: Final = re.compile(r"\s[a-z_]+\s*=|^(?:host|hostaddr|dbname|service)\s*=(?:/|[^/]*$)")
-_OF_OTHER_CLIENTS: Final = frozenset({
-    "connection_limit", "pool_timeout", "socket_timeout", "statement_cache_size", "prepared_statement_cache_size", "supa",
-})  # fmt: skip
-"""Options that say nothing about the server, or about the safety of the way to it."""
+_OF_OTHER_CLIENTS: Final = frozenset(
+    {
+        "connection_limit",
+        "pool_timeout",
+        "socket_timeout",
+        "statement_cache_size",
+        "prepared_statement_cache_size",
+        "supa",
+    }
+)
+"""Options of other clients that affect neither the server nor connection security, and can be dropped."""
 _SECRET: Final = r"(?i:\w*password|\w+_secret|scram_\w+)"  # noqa: S105 - the names of options
 
 
 class Pasted(NamedTuple):
-    """A database, as somebody has named it."""
+    """A parsed connection string."""
 
     for_libpq: str
     schema: str = ""
     pooled: bool = False
-    """A pooler is said to be in between, which keeps neither prepared statements nor settings."""
+    """The URL declares a pooler, which keeps neither prepared statements nor session settings."""
 
 
 def names_postgres(text: str) -> bool:
@@ -34,26 +41,26 @@ def names_postgres(text: str) -> bool:
 
 
 def names_table(store: str) -> bool:
-    """As `names_postgres`, where a folder such as ``env=prod/store`` may be meant, too."""
+    """Like `names_postgres`, but stricter, because a store may also be a folder such as ``env=prod/store``."""
     return bool(_SCHEME.match(store) or (_KEYWORDS.match(store) and _NO_FOLDER.search(store)))
 
 
 def read_database(setting: str, text: str) -> str:
     """The text, if it `names_postgres`. The `ConfigError` does not show it, since it may be a password."""
     if not names_postgres(text):
-        raise ConfigError(setting, "is no postgresql://user:password@host:port/database")
+        raise ConfigError(setting, "must have the form postgresql://user:password@host:port/database")
     return text
 
 
 def read_pasted(text: str) -> Pasted:
-    """Take out what libpq does not know. All the rest is left for it to judge."""
+    """Extract the options that libpq does not support. libpq validates the rest."""
     if (scheme := _SCHEME.match(text)) is None:
         return Pasted(text)
     # As in libpq, a question mark in the password begins no options.
-    found = re.fullmatch(r"((?:[^@/]*@)?[^?]*)\??(.*)", text[scheme.end() :], re.DOTALL)
-    assert found is not None, "each text fits"
+    match = re.fullmatch(r"((?:[^@/]*@)?[^?]*)\??(.*)", text[scheme.end() :], re.DOTALL)
+    assert match is not None, "each text fits"
     schema, pooled, kept = "", False, []
-    for option in filter(None, found[2].split("&")):
+    for option in filter(None, match[2].split("&")):
         name, _, value = option.partition("=")
         if name in {"schema", "currentSchema"}:
             schema = unquote(value)
@@ -63,17 +70,17 @@ def read_pasted(text: str) -> Pasted:
             kept.append(f"sslmode={'disable' if value == 'false' else value}")
         elif name not in _OF_OTHER_CLIENTS:
             kept.append(option)
-    return Pasted(f"postgresql://{found[1]}{'?' if kept else ''}{'&'.join(kept)}", schema, pooled)
+    return Pasted(f"postgresql://{match[1]}{'?' if kept else ''}{'&'.join(kept)}", schema, pooled)
 
 
 def without_secrets(text: str) -> str:
-    """The same name without its passwords, to be shown or stored. Also of one that libpq would refuse."""
+    """Remove passwords from a connection string, even an invalid one, so that it can be shown or stored."""
     if (scheme := _SCHEME.match(text)) is None:
         pairs = re.findall(r"(\w+)\s*=\s*('(?:\\.|[^'\\])*'?|(?:\\.|\S)*)", text, re.DOTALL)
         return " ".join(f"{name}={value}" for name, value in pairs if not re.fullmatch(_SECRET, name))
     rest = re.sub(rf"(?<=[?&])(?:{_SECRET})=[^&]*&?", "", text[scheme.end() :]).rstrip("?&")
-    # An option may hold an @, as in ?user=ann@shop. So may a password, by mistake: then all up to the last one goes.
+    # An option may contain an @, as in ?user=ann@shop. So may an unescaped password: then strip up to the last @.
     well_formed = re.fullmatch(r"([^@/]*@)?((?:[\w.%,-]|\[[\w:.]+\]|:\d)*/[^@?]*\?\w+=.*)", rest)
-    who, where = well_formed.groups("") if well_formed else rest.rpartition("@")[::2]
-    user = who.removesuffix("@").partition(":")[0]
-    return f"{scheme[0]}{user}{'@' if user else ''}{where}"
+    credentials, location = well_formed.groups("") if well_formed else rest.rpartition("@")[::2]
+    user = credentials.removesuffix("@").partition(":")[0]
+    return f"{scheme[0]}{user}{'@' if user else ''}{location}"

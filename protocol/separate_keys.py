@@ -1,10 +1,11 @@
-"""The keys of a cluster in which nobody speaks for another (P13).
+"""Per-participant keys, so that no participant can impersonate another (P13).
 
-`cleancut keys separate` gives the cluster a new secret, which only coordinators and operators get. A participant gets a token with its
-name, and the authority's public key. Both kinds of file are JSON, and stand wherever a secret does: `ClusterKeys.from_secret` reads them.
+`cleancut keys separate` gives the cluster a new secret, which only coordinators and operators get. A participant gets a
+token with its name, and the authority's public key. Both kinds of file are JSON, and stand wherever a secret does:
+`ClusterKeys.from_secret` reads them.
 
-Whoever had the former secret can still sign with it. So its signatures count no more. Instead both files list the digests of the
-documents that it had signed until the move.
+Anyone who had the former secret can still sign with it, so its signatures are no longer trusted. Instead, both files
+list the digests of the documents it had signed before the switch.
 """
 
 from __future__ import annotations
@@ -48,13 +49,13 @@ class _KeyFile(_File, tag="participant"):
 
 
 class SeparateKeys(ClusterKeys):
-    """Those of coordinators and operators."""
+    """The keys of coordinators and operators."""
 
     separate = True
     _former: frozenset[bytes] = frozenset()
 
     def sign_manifest(self, data: bytes) -> str:
-        """Participants must check it without being able to make it, so it is no MAC."""
+        """Sign with Ed25519 rather than a MAC, so that participants can verify but not forge it."""
         return _SIGNATURE_PREFIX + base64.b64encode(sign(self, _PURPOSE, data)).decode()
 
     def verify_manifest(self, data: bytes, signature: str) -> bool:
@@ -71,11 +72,11 @@ class SeparateKeys(ClusterKeys):
         return former_digest(data) in self._former
 
     def frame_key(self, channel: ChannelId) -> bytes:
-        """Not used: frames have no MAC here, since the cipher around them tells who wrote them (`SealedTransport`)."""
+        """Return a dummy key. Frames need no MAC, because `SealedTransport` authenticates them."""
         return bytes(32)
 
     def participant_of(self, token: str) -> str:
-        """The role's own token still gives input. It registers nobody, since no id has a blank."""
+        """Map the shared role token to an invalid id (it has a space), so it can send input but cannot register."""
         unbound = hmac.compare_digest(token.encode(errors="replace"), self.token("participant").encode())
         return "a client" if unbound else super().participant_of(token)
 
@@ -86,7 +87,7 @@ class SeparateKeys(ClusterKeys):
 
 
 class ParticipantKey(SeparateKeys):
-    """All that a participant has. It checks signatures, and makes none.
+    """A participant's key. It can verify signatures but not create them.
 
     Attributes:
         name: The participant's id, or a pattern.
@@ -104,20 +105,20 @@ class ParticipantKey(SeparateKeys):
         return is_named(participant, self.name)
 
     def lent_to(self, participant: str) -> ClusterKeys:
-        """The token is still the holder's, so the coordinators take it only with an order to stand in."""
+        """Keep the holder's token, which the coordinators accept only after they have ordered this recovery."""
         lent = ParticipantKey(self.name, self._token, self._authority, participant)
         lent._former = self._former
         return lent
 
     def public_key(self) -> bytes:
-        """The authority's."""
+        """Return the authority's public key."""
         return self._authority
 
     def participant_token(self, participant: ParticipantId) -> str:
         """Its own token. Raises `ConfigError` for another participant."""
         if not self.covers(participant) and participant != self._lent_to:
-            way = f"make one with `cleancut keys participant {participant} --into DIR`"
-            raise ConfigError("id", f"the key here is for {self.name}, not for {participant}; {way}")
+            remedy = f"make one with `cleancut keys participant {participant} --into DIR`"
+            raise ConfigError("id", f"the key here is for {self.name}, not for {participant}; {remedy}")
         return self._token
 
     def token(self, role: Role) -> str:
@@ -125,15 +126,15 @@ class ParticipantKey(SeparateKeys):
         self._refuse()
 
     def strongest_token(self) -> str:
-        """Its own."""
+        """Return the participant's own token."""
         return self._token
 
     def role_of(self, token: str) -> Role | None:
-        """It cannot tell."""
+        """Return None: a participant's key cannot verify role tokens."""
         return None
 
     def participant_of(self, token: str) -> str:
-        """It cannot tell."""
+        """Return "": a participant's key cannot verify participant tokens."""
         return ""
 
     def sign_ed25519(self, data: bytes) -> bytes:
@@ -155,7 +156,7 @@ class ParticipantKey(SeparateKeys):
 
 
 def former_digest(data: bytes) -> bytes:
-    """How the files name a document."""
+    """Return the digest under which key files list a document signed by the former secret."""
     return blake3(data).digest(_DIGEST_BYTES)
 
 

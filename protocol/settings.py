@@ -1,7 +1,7 @@
-"""The one reader of settings: a value means the same in a file, a variable, a flag and an argument.
+"""Parsers for settings, so that a value means the same in a file, a variable, a flag and an argument.
 
-Each ``read_*`` takes the name of the setting and what the user gave. It returns the value, or raises a `ConfigError` with the
-cause. Blanks and quotes around a text do not count. What has two meanings, such as ``1,500`` or ``16M``, is refused.
+Each ``read_*`` takes the setting's name and the user's value, and returns the parsed value or raises `ConfigError`.
+Surrounding whitespace and quotes are ignored. Ambiguous values, such as ``1,500`` or ``16M``, are rejected.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ _BYTES: Final = {"b": 1, "byte": 1, "bytes": 1} | {
 
 
 def bare(text: str) -> str:
-    """`text` without the blanks and the pair of quotes around it. An env file of Docker keeps both."""
+    """Strip surrounding whitespace and one pair of quotes. Docker env files preserve both."""
     text = text.strip().strip(_INVISIBLE).strip()
     return text[1:-1].strip() if len(text) > 1 and text[0] + text[-1] in _QUOTES else text
 
@@ -56,7 +56,7 @@ def _refusal(name: str, value: object, problem: str) -> ConfigError:
 
 
 def read_text(name: str, value: object) -> str:
-    """A text that is not empty."""
+    """Parse a non-empty string."""
     if isinstance(value, os.PathLike):
         return os.fsdecode(value)
     if not isinstance(value, str) or not bare(value):
@@ -73,13 +73,13 @@ def read_choice(name: str, value: object, choices: Sequence[str]) -> str:
 
 
 def read_list(name: str, value: object) -> tuple[str, ...]:
-    """A list of texts, or one text with commas."""
+    """Parse a list of strings, or one comma-separated string."""
     if isinstance(value, str):
         whole = value if re.search("[\"']\\s*,", value) else bare(value)
         value = [part for part in whole.split(",") if bare(part)]
     if not isinstance(value, list | tuple):
         raise _refusal(name, value, 'is not a list: give ["a", "b"] or "a,b"')
-    return tuple(read_text(name, each) for each in value)
+    return tuple(read_text(name, item) for item in value)
 
 
 def read_bool(name: str, value: object) -> bool:
@@ -110,7 +110,7 @@ def read_whole(name: str, value: object) -> int:
         return value
     text = bare(str(value)).lower()
     if re.fullmatch(r"[1-9][0-9]{0,2}([., '][0-9]{3})+", text):
-        raise _refusal(name, value, "is not a whole number: write it without a mark between thousands")
+        raise _refusal(name, value, "is not a whole number: write it without a thousands separator")
     number = _exact(text)
     if number is None or number.denominator != 1:
         raise _refusal(name, value, "is not a whole number")
@@ -145,7 +145,7 @@ def read_duration_ms(name: str, value: object, *, unit: str | None = None) -> in
 
 
 def _other_meaning(duration: str) -> str:
-    """How a duration is read that people also write for another one; "": it is clear."""
+    """Describe how an ambiguous duration is interpreted; "" if it is unambiguous."""
     if re.search(r"[0-9.]\s*M(?![A-Za-z])", duration) and not re.search(r"[0-9.]\s*[HS]", duration):
         return "minutes, and not as months: write m for minutes, or days such as 30d"
     if re.search(r"(?<![0-9])[1-9][0-9]{0,2}\.000\s*(ms|s|milli)", duration, re.IGNORECASE):
@@ -155,7 +155,7 @@ def _other_meaning(duration: str) -> str:
 
 @lru_cache(256)
 def warn_of_reading(text: str) -> None:
-    """Say once in a process that something may not be read as it was meant. Programs that run already rely on that reading."""
+    """Warn once per process about an ambiguous value. It is not rejected, because existing programs rely on it."""
     import logging
 
     logging.getLogger("cleancut.settings").warning("%s", text)
@@ -166,10 +166,10 @@ def read_size(name: str, value: object) -> int:
     text = bare(str(value)).lower()
     if re.fullmatch(_NUMBER, text):
         return read_whole(name, value)
-    found = re.fullmatch(rf"({_NUMBER})\s*([a-z]+)", text)
-    if found is None or found[2] not in _BYTES:
+    match = re.fullmatch(rf"({_NUMBER})\s*([a-z]+)", text)
+    if match is None or match[2] not in _BYTES:
         raise _refusal(name, value, "is not a size: give bytes, 16MB (powers of 1000) or 16MiB (powers of 1024)")
-    return round((_exact(found[1]) or 0) * int(_BYTES[found[2]]))
+    return round((_exact(match[1]) or 0) * int(_BYTES[match[2]]))
 
 
 def read_host(name: str, value: object) -> str:
@@ -194,17 +194,17 @@ def read_host(name: str, value: object) -> str:
 
 def read_address(name: str, value: object) -> tuple[str, int]:
     """``host:port`` or ``[IPv6]:port``, as host and port."""
-    found = re.fullmatch(r"(\[.+\]|[^:/@]+):([0-9]{1,5})", bare(str(value)))
-    if found is None or int(found[2]) > 65_535:
+    match = re.fullmatch(r"(\[.+\]|[^:/@]+):([0-9]{1,5})", bare(str(value)))
+    if match is None or int(match[2]) > 65_535:
         raise _refusal(name, value, "is not host:port")
     try:
-        return read_host(name, found[1]), int(found[2])
+        return read_host(name, match[1]), int(match[2])
     except ConfigError as error:
         raise _refusal(name, value, f"is not host:port: {error.problem}") from None
 
 
 def address_text(host: str, port: int) -> str:
-    """What `read_address` reads."""
+    """Format a host and port; the inverse of `read_address`."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
@@ -228,9 +228,9 @@ def read_path(name: str, value: object, *, base: Path | None = None) -> Path:
     if re.search(r"[\x00-\x1f]", text):
         raise _refusal(name, value, "holds a control character: write paths with /, not with a backslash")
     if re.match(r"[A-Za-z]:[\\/]|\.{0,2}\\|~\\", text):
-        raise _refusal(name, value, "is a path of Windows: give the path that this machine has for it, with /")
+        raise _refusal(name, value, "is a Windows path: give its path on this machine, with /")
     if re.match(r"\$[A-Za-z{]|%\w+%", text):
-        raise _refusal(name, value, "begins with a variable that nothing has replaced: write it out, or use ~")
+        raise _refusal(name, value, "begins with a variable that was not expanded: write it out, or use ~")
     try:
         return base / Path(text).expanduser()
     except RuntimeError:
@@ -249,10 +249,10 @@ def read_pem_path(name: str, value: object) -> Path:
 
 def read_location(name: str, value: object, *, base: Path | None = None) -> str:
     """A URL, with its scheme in lower case, or a path as `read_path` reads it."""
-    found = re.fullmatch(r"([A-Za-z][A-Za-z0-9+.-]+):(.*)", text := read_text(name, value), re.DOTALL)
-    if found is None:
+    match = re.fullmatch(r"([A-Za-z][A-Za-z0-9+.-]+):(.*)", text := read_text(name, value), re.DOTALL)
+    if match is None:
         return text if names_table(text) else str(read_path(name, value, base=base))
-    scheme, rest = found[1].lower(), found[2]
+    scheme, rest = match[1].lower(), match[2]
     if scheme in {"file", "sqlite"} and rest.removeprefix("//").startswith("~"):
         rest = str(read_path(name, rest.removeprefix("//")))
     return f"{scheme}:{rest}"

@@ -1,7 +1,7 @@
-"""Shards: the groups in which agents on demand are placed. Pure.
+"""Shards: the units of placement for on-demand agents. No I/O.
 
-A kind has `SHARDS` of them, and an agent's id says which one it is in. Ledger, topologies and manifests name shards, and
-never these agents.
+A kind has `SHARDS` of them, and an agent's id says which one it is in. Ledger, topologies and manifests name shards,
+and never these agents.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
 SHARDS: Final = 1024
-"""Of one kind. Stored epochs depend on this number, and on `shard_of`."""
+"""Shards per kind. Stored epochs depend on this number and on `shard_of`."""
 
 _Kind = Annotated[str, msgspec.Meta(pattern=rf"\A{NAME_PATTERN.pattern}\Z")]
 _Mask = Annotated[str, msgspec.Meta(pattern=rf"\A[1-9a-f][0-9a-f]{{0,{SHARDS // 4 - 1}}}\Z")]
@@ -32,12 +32,12 @@ def shard_of(agent: str) -> int:
 
 
 def fair_share(hosts: int) -> int:
-    """The most shards of a kind that each of so many hosts is to have."""
+    """Return the most shards of one kind that a host should have, given the number of hosts."""
     return -(-SHARDS // hosts)
 
 
 def whole_kind(kind: str) -> str:
-    """Stands for all agents on demand of a kind, in lists of agents that lack a host or are given up."""
+    """Return the wildcard for all of a kind's on-demand agents, used in lists of unhosted or dropped agents."""
     return f"{kind}/*"
 
 
@@ -47,7 +47,8 @@ class Shards(msgspec.Struct, frozen=True, omit_defaults=True, dict=True):
     masks: tuple[tuple[_Kind, _Mask], ...] = ()
     """Kind, and a hexadecimal number with one bit for each shard; sorted."""
     named: tuple[str, ...] = ()
-    """Agents that would be in these shards, but are placed by their names, because programs have declared them; sorted."""
+    """Agents that would be in these shards, but are placed by their names, because programs have declared them;
+    sorted."""
 
     @classmethod
     def all_of(cls, kinds: Iterable[str]) -> Shards:
@@ -68,9 +69,9 @@ class Shards(msgspec.Struct, frozen=True, omit_defaults=True, dict=True):
         """The shards that are in any of these sets."""
         bits: dict[str, int] = {}
         named: list[str] = []
-        for each in sets:
-            named += each.named
-            for kind, mask in each.bits.items():
+        for shards in sets:
+            named += shards.named
+            for kind, mask in shards.bits.items():
                 bits[kind] = bits.get(kind, 0) | mask
         return _made(bits, named)
 
@@ -99,17 +100,17 @@ class Shards(msgspec.Struct, frozen=True, omit_defaults=True, dict=True):
     def numbers(self, kind: str) -> list[int]:
         """The shards of a kind, ascending."""
         mask = self.bits.get(kind, 0)
-        found: list[int] = []
+        numbers: list[int] = []
         # Each topology asks this for each member, whose shards form a few consecutive ranges.
         while mask:
             lowest = mask & -mask
             carried = mask + lowest  # The carry clears the lowest range, and sets the bit above it.
-            found += range(lowest.bit_length() - 1, (carried & -carried).bit_length() - 1)
+            numbers += range(lowest.bit_length() - 1, (carried & -carried).bit_length() - 1)
             mask &= carried
-        return found
+        return numbers
 
     def first(self, kind: str, count: int) -> Shards:
-        """At most so many shards of a kind."""
+        """Return the lowest `count` shards of a kind."""
         return _made({kind: sum(1 << number for number in self.numbers(kind)[: max(0, count)])}, self.named)
 
     def naming(self, agents: Iterable[str]) -> Shards:
@@ -141,10 +142,10 @@ NO_SHARDS: Final = Shards()
 
 
 class Stay(msgspec.Struct, frozen=True, array_like=True):
-    """Shards have run on a host that they have left since. Its effect ledger may have steps of their agents."""
+    """Records that shards once ran on a host, whose effect ledger may still have their agents' steps."""
 
     host: str
-    """"": its name is not kept any more."""
+    """Empty if the host's name is no longer retained."""
     epoch: int
     """They may have run there after the cut of this epoch, and of no later one."""
     shards: Shards

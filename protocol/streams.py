@@ -1,4 +1,7 @@
-"""Streams as listeners see them: the names and ids of their events. `participant.agents.streaming` has the rules."""
+"""Event names and ids of the streams that turns send to their callers. `participant.agents.streaming` has the rules.
+
+An event id is ``edition-number``. The edition identifies one version of the stream, and the number an item in it.
+"""
 
 from __future__ import annotations
 
@@ -13,49 +16,49 @@ PAGES_PER_SECOND: Final = 250
 _BURST_SECONDS: Final = 0.1
 
 NOWHERE: Final = "0-0"
-"""The place of a listener that has no item."""
+"""The position of a listener that has not received any item."""
 EVENT_ID: Final = re.compile(r"([0-9a-z.]{1,80})-([0-9]{1,18})")
 
 
 def event_id(edition: str, number: int) -> str:
-    """What a listener gives back to say where it is."""
+    """Return the id with which a listener resumes after this event."""
     return f"{edition}-{number}"
 
 
 def place_of(last_id: str) -> tuple[str, int]:
-    """Edition and number of an event; "" is the beginning.
+    """Parse an event id into edition and number. An empty id means the start.
 
     Raises:
-        ValueError: It is no id of an event.
+        ValueError: It is not an event id.
     """
-    found = EVENT_ID.fullmatch(last_id or NOWHERE)
-    if found is None:
-        raise ValueError(f"{last_id[:60]!a} is no id of an event in a stream")
-    return found[1], int(found[2])
+    match = EVENT_ID.fullmatch(last_id or NOWHERE)
+    if match is None:
+        raise ValueError(f"{last_id[:60]!a} is not a valid stream event id")
+    return match[1], int(match[2])
 
 
 def whole_events(buffer: bytearray, piece: bytes) -> bytes:
-    """Add a piece of server-sent events to a buffer, and take those out that are whole now."""
+    """Append server-sent event data to the buffer, then remove and return the complete events."""
     searched = max(0, len(buffer) - 1)
     buffer += piece
     if (end := buffer.rfind(b"\n\n", searched)) < 0:
         return b""
-    whole = bytes(buffer[: end + 2])
+    complete = bytes(buffer[: end + 2])
     del buffer[: end + 2]
-    return whole
+    return complete
 
 
 class Pace:
-    """Spreads the requests that one process repeats: for pages of streams, and after a failure.
+    """Rate-limits a process's repeated requests: stream polls and retries.
 
-    A few leave at once. With hundreds, each waits its turn. Otherwise they could keep a leader from its own work, above
-    all right after an election.
+    A small burst is allowed. Unthrottled, hundreds of requests could overload the leader, especially right after an
+    election.
     """
 
     def __init__(self) -> None:
         self._free_at = 0.0
 
     def wait(self, now: float) -> float:
-        """Seconds until one more request may leave."""
+        """Reserve a slot, and return the seconds to wait before sending."""
         self._free_at = max(self._free_at, now - _BURST_SECONDS) + 1 / PAGES_PER_SECOND
         return max(0.0, self._free_at - now)

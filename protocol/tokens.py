@@ -1,7 +1,8 @@
-"""Tokens with a name, a role and an end. The authority signs them, and its public half checks them. Pure.
+"""Named access tokens with a role and an expiry, signed with the cluster's Ed25519 key. No I/O.
 
-A token is ``cc2.GRANT.SIGNATURE``, both parts in URL-safe base64. The same grant always gives the same token, so coordinators keep
-and exchange only grants. A revocation names no token: it voids all that were issued under a name up to some instant.
+A token is ``cc2.GRANT.SIGNATURE``, both parts in URL-safe base64. The same grant always gives the same token, so
+coordinators keep and exchange only grants. A revocation names no token: it voids all that were issued under a name up
+to some instant.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ Milliseconds = Annotated[int, msgspec.Meta(ge=0, lt=10**13)]
 PREFIX: Final = "cc2."
 DAY_MS: Final = 86_400_000
 LIFE_MS: Final = 90 * DAY_MS
-"""Unless another is asked for."""
+"""The default token lifetime."""
 LIFE_MS_MAX: Final = 3650 * DAY_MS
 KINDS_MAX: Final = 16
 """Kinds to which one token is bound. With more it would not fit into a header."""
@@ -38,23 +39,23 @@ KEYS_MAX: Final = 10_000
 
 
 class Grant(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
-    """What a token says."""
+    """The claims in a token."""
 
     cluster: str
-    """A fork may have the same secret, and knows none of the original's revocations."""
+    """Needed because a fork may share the secret but does not know the original's revocations."""
     name: KeyName
     role: NamedRole
     issued: Milliseconds
     ends: Milliseconds
     kinds: Annotated[tuple[str, ...], msgspec.Meta(max_length=KINDS_MAX)] = ()
     agent: str = ""
-    """With neither of these, it is good for all agents."""
+    """If neither `kinds` nor `agent` is set, the token is valid for all agents."""
     host: str = ""
-    """Makes it a ticket: only this process takes it (`protocol.channels.addresses.process_of`), and no coordinator."""
+    """If set, this is a ticket that only this process accepts (`protocol.channels.addresses.process_of`)."""
 
     @property
     def is_bound(self) -> bool:
-        """Whether there are agents that it is not good for."""
+        """Whether the token is restricted to certain agents."""
         return bool(self.kinds or self.agent)
 
     @property
@@ -63,11 +64,11 @@ class Grant(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, forbi
         return self.role, self.kinds, self.agent
 
     def covers(self, agent: str) -> bool:
-        """Whether it is good for this agent."""
+        """Whether the token is valid for this agent."""
         return not self.is_bound or agent == self.agent or agent.partition("/")[0] in self.kinds
 
     def why_void(self, revoked: Mapping[str, int], now_ms: int) -> str:
-        """``was revoked`` or ``has ended``; "": it is good. `revoked`: name -> the instant up to which its tokens are void."""
+        """Return why the token is invalid, or "". `revoked` maps a name to the time up to which its tokens are void."""
         if self.issued <= revoked.get(self.name, -1):
             return "was revoked"
         return "has ended" if now_ms >= self.ends else ""
@@ -76,24 +77,26 @@ class Grant(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, forbi
 def new_grant(
     cluster: str, name: str, role: str, issued: int, life_ms: int, *, kinds: Iterable[object] = (), agent: str = ""
 ) -> Grant:
-    """A grant as somebody has asked for it.
+    """Validate a token request and create its grant.
 
     Raises:
         ConfigError: Names what is wrong with it.
     """
     kinds = list(kinds)
     if role not in NAMED_ROLES:
-        raise ConfigError("role", f"{role[:40]!a} is none of {', '.join(NAMED_ROLES)}")
+        raise ConfigError("role", f"{role[:40]!a} is not one of {', '.join(NAMED_ROLES)}")
     if not NAME_PATTERN.fullmatch(name.replace("*", "x") if role == "participant" else name):
-        raise ConfigError("name", f"{name[:80]!a} is no name: take up to 63 of a-z, 0-9, '.', '_' and '-'")
+        raise ConfigError(
+            "name", f"{name[:80]!a} is not a valid name: use up to 63 characters of a-z, 0-9, '.', '_' and '-'"
+        )
     if not 0 < life_ms <= LIFE_MS_MAX:
-        raise ConfigError("for", f"a token lasts for more than nothing, and at most {LIFE_MS_MAX // DAY_MS} days")
+        raise ConfigError("for", f"token lifetime must be positive, and at most {LIFE_MS_MAX // DAY_MS} days")
     if (kinds or agent) and role != "client":
         raise ConfigError("role", f"only a client's token is bound to kinds or to an agent, not that of a {role}")
     if kinds and agent:
         raise ConfigError("agent", "a token is bound to kinds or to one agent, not to both")
-    if len(kinds) > KINDS_MAX or not all(isinstance(each, str) and NAME_PATTERN.fullmatch(each) for each in kinds):
-        raise ConfigError("kind", f"give up to {KINDS_MAX} kinds, each as it stands before the slash of an agent's id")
+    if len(kinds) > KINDS_MAX or not all(isinstance(kind, str) and NAME_PATTERN.fullmatch(kind) for kind in kinds):
+        raise ConfigError("kind", f"give up to {KINDS_MAX} kinds, each the part of an agent id before the slash")
     try:
         agent = agent and agent_id(agent)
     except IllegalName as error:
@@ -103,13 +106,13 @@ def new_grant(
 
 
 def token_of(keys: ClusterKeys, grant: Grant) -> str:
-    """The token."""
+    """Sign a grant and return its token."""
     data = msgspec.json.encode(grant)
     return f"{PREFIX}{_text(data)}.{_text(sign(keys, 'token', data))}"
 
 
 def decode_grant(text: str) -> Grant | None:
-    """What the middle part of a token claims, unchecked; None: it is no grant."""
+    """Decode a token's middle part without verifying it. Returns None if it is malformed."""
     try:
         return msgspec.json.decode(_data(text), type=Grant)
     except (msgspec.MsgspecError, ValueError, RecursionError):
@@ -117,7 +120,7 @@ def decode_grant(text: str) -> Grant | None:
 
 
 def grant_of(public_key: bytes, token: str) -> Grant | None:
-    """What a token grants, if this authority has signed it. It may have ended, or be revoked."""
+    """Return a token's grant if its signature is valid. Expiry and revocation are not checked."""
     claimed, _, signature = token.removeprefix(PREFIX).partition(".")
     try:
         signed = token.startswith(PREFIX) and is_signed(public_key, "token", _data(claimed), _data(signature))

@@ -1,1 +1,1 @@
-"""What runs between two participants: items, frames, and streams that arrive whole, once and in order."""
+"""The data plane between two participants: items, frames, and exactly-once FIFO streams."""

@@ -1,7 +1,8 @@
-"""With separate keys a participant's address also has the public key of its process: ``ws://host:port#KEY``.
+"""Participant addresses that include a public key: ``ws://host:port#KEY``.
 
-So the key takes the address's way: through the registration, which the participant's token opens, into the ledger and the topology.
-If the process has a port, the SHA-256 of its TLS certificate follows the key's 32 bytes.
+Used when each participant has its own key. The key is distributed with the address: through the authenticated
+registration into the ledger and the topology. If the process listens on a port, the SHA-256 of its TLS certificate
+follows the key's 32 bytes.
 """
 
 from __future__ import annotations
@@ -18,23 +19,23 @@ def with_key(address: str, key: bytes, certificate: bytes) -> str:
 
 
 def without_key(address: str) -> str:
-    """The address for transports, and for people."""
+    """Return the plain address, for transports and for display."""
     return address.partition("#")[0]
 
 
 def key_of(address: str) -> bytes:
-    """Empty if it has none."""
+    """Return the public key in the address, or empty bytes."""
     return _announced(address)[:_KEY_BYTES]
 
 
 def certificate_of(address: str) -> bytes:
-    """The digest; empty if it has none."""
+    """Return the certificate digest in the address, or empty bytes."""
     digest = _announced(address)[_KEY_BYTES:]
     return digest if len(digest) == _KEY_BYTES else b""
 
 
 def process_of(participant: str, address: str) -> str:
-    """Names the one process at which a ticket is good. Another may copy its key into an address, but not its id."""
+    """Identify the only process at which a ticket is valid. Another process can copy its key, but not its id."""
     return f"{participant}#{key_of(address)[:16].hex()}"
 
 

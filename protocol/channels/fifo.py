@@ -1,32 +1,33 @@
 """Exactly-once FIFO over transports that lose, repeat and reorder frames: the two ends of one stream.
 
-A stream is a channel within one incarnation and one session at each side; its items are numbered from 1. `SendingEnd` and
-`ReceivingEnd` know numbers, bytes and time, but no frames' headers, peers or sockets: the driver wraps what `frames` gives
-and unwraps what it passes to `accept`.
+A stream is a channel within one incarnation and one session at each side; its items are numbered from 1. `SendingEnd`
+and `ReceivingEnd` know numbers, bytes and time, but no frames' headers, peers or sockets: the driver wraps what
+`frames` gives and unwraps what it passes to `accept`.
 
 How it works:
 
-* Items are put in batches. A batch is joined once; these bytes are hashed, framed, and sent again as they are. Small
-  batches that wait together share a frame. Nothing is made per item but the item.
-* Acknowledgements are cumulative and say what was *handed on*, not what arrived.
-* At most `window_bytes` are unacknowledged; one frame may always leave. More waits in the queue. An item has its number from
-  the moment at which it is put, so a cut counts what waits as sent.
-* After a reconnect everything unacknowledged leaves again. After some time without progress only the oldest frame does. Each
-  acknowledgement then doubles how many frames follow, until all that had left before is acknowledged. So a lost frame, or a slow
-  acknowledgement, costs one frame, and a lost window costs a logarithm of round trips.
-* The receiver drops items that it has had. It keeps items that are ahead of a gap, within bounds, in order of their number.
+* Items are queued in batches. A batch is joined once, and the same bytes are hashed, framed and retransmitted. Small
+  batches that are queued together share a frame. There is no extra allocation per item.
+* Acknowledgements are cumulative and cover what was *delivered* to the driver, not what merely arrived.
+* At most `window_bytes` are unacknowledged, though one frame is always allowed. The rest stays queued. An item is
+  numbered when it is queued, so a cut counts queued items as sent.
+* After a reconnect, everything unacknowledged is retransmitted. After a timeout, only the oldest frame is. Each
+  acknowledgement then doubles the number of retransmitted frames, until everything sent earlier is acknowledged. A lost
+  frame or a slow acknowledgement thus costs one frame, and a lost window a logarithmic number of round trips.
+* The receiver drops duplicates. It buffers a bounded amount of out-of-order items, sorted by number.
 
 The cut needs the position and the digest of each end. Both are exact between two calls of `put` or
 `advance`; so the driver puts a marker by itself, and advances piecewise around one. The end item is the last of its
 stream. It has a number, but no part in the digest: `cut_position` and `digest` stay what they were before it, for every
 later cut.
 
-A stream can outlive a session (`protocol.channels.resumption`). A participant that comes back calls `resume` with what its log says,
-and both ends call `rebase`: from there on the digest covers only the items behind the base. Items that are not in the log yet must
-wait: `frames` takes the number of the last item that may leave, `ack` the number of the last one that may be acknowledged.
+A stream can outlive a session (`protocol.channels.resumption`). A restarted participant calls `resume` with the
+position in its log, and both ends call `rebase`, after which the digest covers only the items after the base. Items
+that are not yet logged must wait: `frames` takes the last number that may be sent, and `ack` the last that may be
+acknowledged.
 
-Sources: TCP's cumulative acknowledgement and slow start (RFC 5681, RFC 6582) on batches. Differences: no congestion window;
-the transport below paces.
+Sources: TCP's cumulative acknowledgement and slow start (RFC 5681, RFC 6582) on batches. Differences: no congestion
+window; the transport below paces.
 """
 
 from __future__ import annotations
@@ -57,11 +58,11 @@ if TYPE_CHECKING:
 
 _ALL: Final = 1 << 62
 _ITEM_OVERHEAD_BYTES: Final = 64
-"""What one kept item costs beyond its bytes: an object, and a slot in a list. It counts, so that tiny items are bounded, too."""
+"""Memory overhead of a buffered item (object and list slot). Counting it bounds the number of tiny items."""
 
 
 class OutFrame(msgspec.Struct):
-    """A batch as it leaves, each time with the same bytes. Not frozen: one is made for each batch."""
+    """An outgoing batch; retransmissions reuse its bytes. Not frozen, since one is created per batch."""
 
     first_seq: int
     """Number of its first item."""
@@ -76,7 +77,7 @@ class OutFrame(msgspec.Struct):
 
 
 class CutPosition(NamedTuple):
-    """Where an end stands, as a cut reports it."""
+    """The position of one end of a stream, as reported at a cut."""
 
     number: int
     """Items before the cut; the end item is not one of them."""
@@ -86,7 +87,7 @@ class CutPosition(NamedTuple):
 
 
 def digest_text(hasher: blake3) -> Digest:
-    """The hasher's state in the spelling of reports and manifests."""
+    """Format the hasher's current digest for reports and manifests."""
     return Digest("b3:" + hasher.hexdigest())
 
 
@@ -96,7 +97,7 @@ def continued_digest(hasher: blake3, items: Sequence[bytes], *, skipped: int = 0
     Args:
         hasher: From `ReceivingEnd.hasher` at the cut; not changed.
         items: The recorded items, in order.
-        skipped: So many of them lie before the base of a stream that was resumed.
+        skipped: How many of them precede the base of a resumed stream.
     """
     continued = hasher.copy()
     continued.update(b"".join(items[skipped:] if skipped else items))
@@ -106,7 +107,7 @@ def continued_digest(hasher: blake3, items: Sequence[bytes], *, skipped: int = 0
 class SendingEnd:
     """The sender's half of one stream.
 
-    Invariant: acknowledged <= left at least once <= in frames <= `sent`.
+    Invariant: acknowledged <= transmitted at least once <= in frames <= `sent`.
     """
 
     def __init__(
@@ -121,10 +122,10 @@ class SendingEnd:
         """An empty stream.
 
         Args:
-            channel: For messages to people only.
+            channel: Used only in error messages.
             window_bytes: Bytes that may be unacknowledged.
-            resend_ns: First time without progress after which the oldest frame leaves again.
-            resend_ns_max: Bound of its doubling.
+            resend_ns: Initial retransmission timeout.
+            resend_ns_max: Upper bound of the timeout, which doubles each time.
             frame_bytes: Batches are joined and split to about this size.
         """
         self.channel = channel
@@ -143,12 +144,12 @@ class SendingEnd:
         self._resend_ns = resend_ns
         self._hasher = blake3()
         self._queue: deque[OutFrame] = deque()
-        """Batches that never left; may be joined into larger frames until they do."""
+        """Batches not yet transmitted. They may still be merged into larger frames."""
         self._frames: deque[OutFrame] = deque()
-        """Frames that left and are not acknowledged to their last item."""
+        """Transmitted frames that are not fully acknowledged."""
         self._window_used = 0
         self._again = 0
-        """How many of `_frames` are to leave again, counted from the oldest."""
+        """How many of `_frames` to retransmit, starting with the oldest."""
         self._burst = 0
         """Frames that the next sign of progress sends again; 0: not recovering."""
         self._recovered_at = 0
@@ -171,7 +172,7 @@ class SendingEnd:
         return digest_text(self._hasher)
 
     def put(self, items: Sequence[bytes]) -> None:
-        """Number these items and queue them; they leave with `frames`.
+        """Number and queue the items. `frames` returns them for transmission.
 
         Args:
             items: Encoded items. A marker may be among others; the end item must be the last of all.
@@ -216,10 +217,10 @@ class SendingEnd:
         self.reconnected(now)
 
     def rebase(self, number: int) -> None:
-        """From here on the digest is over the items behind this number: the stream was resumed there.
+        """Restart the digest after item `number`, where the stream was resumed.
 
         Raises:
-            RemoteProtocolError: The number lies before items that the receiver has acknowledged, or behind all that were put;
+            RemoteProtocolError: The number is below the last acknowledged item, or above the last queued one;
                 nothing is changed.
         """
         if not self.acknowledged_through <= number <= self.sent:
@@ -234,17 +235,17 @@ class SendingEnd:
             self._hasher.update(b"".join(item for item in items if item[0] != KIND_END))
 
     def frames(self, now: Instant, through: int = _ALL) -> list[OutFrame]:
-        """What is to leave now: what is to be sent again, then what is new, within the window.
+        """Return the frames to transmit now: retransmissions, then new frames within the window.
 
         Args:
             now: Driver time; the time without progress counts from here.
             through: Items with higher numbers may not leave yet. It is the last item of some `put`.
         """
-        leaving: list[OutFrame] = []
+        outgoing: list[OutFrame] = []
         if self._again:
-            leaving += [self._frames[index] for index in range(self._again)]
+            outgoing += [self._frames[index] for index in range(self._again)]
             self._counts["frames_resent"] += self._again
-            self._counts["bytes_resent"] += sum(len(frame.body) for frame in leaving)
+            self._counts["bytes_resent"] += sum(len(frame.body) for frame in outgoing)
             self._again = 0
         queue = self._queue
         while (
@@ -255,12 +256,12 @@ class SendingEnd:
             frame = self._next_frame(through) if len(queue) > 1 else queue.popleft()
             self._frames.append(frame)
             self._window_used += len(frame.body)
-            leaving.append(frame)
+            outgoing.append(frame)
             self._counts["frames_sent"] += 1
             self._counts["bytes_sent"] += len(frame.body)
-        if leaving and self._deadline is None:
+        if outgoing and self._deadline is None:
             self._deadline = now + self._resend_ns
-        return leaving
+        return outgoing
 
     def acknowledged(self, upto: int, now: Instant) -> None:
         """The receiver has handed on all items up to this number.
@@ -290,7 +291,7 @@ class SendingEnd:
         self._deadline = now + self._resend_ns if frames else None
 
     def reconnected(self, now: Instant) -> None:
-        """There is a new connection: everything unacknowledged is to leave again, in order."""
+        """Schedule all unacknowledged frames for retransmission on a new connection."""
         self._again = len(self._frames)
         self._burst = 0
         self._resend_ns = self._resend_ns_min
@@ -312,7 +313,7 @@ class SendingEnd:
         self._deadline = now + self._resend_ns
 
     def statistics(self) -> dict[str, int]:
-        """Counts since the stream began, and where it stands."""
+        """Return cumulative counters and the current position."""
         return {
             **self._counts,
             "sent": self.sent,
@@ -340,13 +341,13 @@ class SendingEnd:
         """The oldest batches that may leave, and that fit into one frame and into the window."""
         queue = self._queue
         frame = queue.popleft()
-        room = min(self._frame_bytes, self._window_bytes - self._window_used)
+        capacity = min(self._frame_bytes, self._window_bytes - self._window_used)
         size, count = len(frame.body), frame.count
         bodies = [frame.body]
         while (
             queue
             and queue[0].last_seq <= through
-            and size + len(queue[0].body) <= room
+            and size + len(queue[0].body) <= capacity
             and count + queue[0].count <= FRAME_ITEMS_MAX
         ):
             batch = queue.popleft()
@@ -359,15 +360,15 @@ class SendingEnd:
 class ReceivingEnd:
     """The receiver's half of one stream.
 
-    `accept` gives what may be handed on; `advance` says that it was. Invariant: `received` <= accepted.
+    `accept` returns deliverable items; `advance` confirms their delivery. Invariant: `received` <= accepted.
     """
 
     def __init__(self, channel: ChannelId, *, reorder_bytes: int = CHANNEL_REORDER_BYTES) -> None:
         """An empty stream.
 
         Args:
-            channel: For messages to people only.
-            reorder_bytes: Bytes, with the objects' own, that may be kept ahead of a gap.
+            channel: Used only in error messages.
+            reorder_bytes: Capacity of the out-of-order buffer, including per-item overhead.
         """
         self.channel = channel
         self.received = 0
@@ -384,7 +385,7 @@ class ReceivingEnd:
         self._ahead_bytes = 0
         self._hasher = blake3()
         self.base = 0
-        """The digest is over the items behind this number. It is empty as long as `received` is below it."""
+        """The digest covers the items after this number. It is empty while `received` is lower."""
         self._counts: dict[str, int] = dict.fromkeys(_RECEIVING_COUNTERS, 0)
 
     @property
@@ -407,10 +408,10 @@ class ReceivingEnd:
         self.ack_due = received > 0
 
     def rebase(self, number: int) -> None:
-        """From here on the digest is over the items behind this number: the stream was resumed there.
+        """Restart the digest after item `number`, where the stream was resumed.
 
         Raises:
-            RemoteProtocolError: Items behind it were handed on already; nothing is changed.
+            RemoteProtocolError: Later items were already delivered; nothing is changed.
         """
         if number < self.received:
             raise RemoteProtocolError(
@@ -502,7 +503,7 @@ class ReceivingEnd:
         return self.received
 
     def statistics(self) -> dict[str, int]:
-        """Counts since the stream began, and where it stands."""
+        """Return cumulative counters and the current position."""
         return {
             **self._counts,
             "received": self.received,

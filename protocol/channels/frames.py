@@ -19,17 +19,16 @@ A frame carries items of one stream (channel, incarnation, source session, targe
 
 Big endian, no padding: 72 bytes, two names, body, 16 bytes.
 
-With separate keys the MAC is zeros. Every transport is then wrapped in one that encrypts frames, and lets only genuine ones through.
+With separate keys the MAC is zeros, because the transport is wrapped in one that encrypts and authenticates frames.
 
 Rules:
-    * Cheap structural checks come first, then the MAC, and only then may anybody decode the body. A decoder raises
-      `WireError` (its three subclasses) and nothing else, whatever the bytes.
-    * The MAC covers all that gives a frame its meaning: cluster, incarnation, sessions, channel, sequence numbers. A frame that
-  somebody captures and sends again is still genuine here. The channel machine sees by its numbers and sessions that it is a
-  repetition.
-    * A stranger cannot fill memory: a channel's key is kept only after a MAC under it has verified.
+    * Cheap structural checks come first, then the MAC; only then may the body be decoded. For any input, a decoder
+      raises only subclasses of `WireError`.
+    * The MAC covers cluster, incarnation, sessions, channel and sequence numbers. A replayed frame still verifies here;
+      the channel state machine detects the duplicate by its numbers and sessions.
+    * An unauthenticated peer cannot exhaust memory: a channel's key is cached only after a MAC has verified.
 
-What it does not know: which sessions are alive, who may speak to whom, what an item is.
+This module does not track live sessions, check the topology, or interpret items.
 """
 
 from __future__ import annotations
@@ -53,7 +52,7 @@ FRAME_VERSION: Final = 1
 KIND_DATA: Final = 1
 KIND_ACK: Final = 2
 KIND_STREAMED: Final = 3
-"""No part of a channel, so it has no items. Its `first` only tells it from other frames."""
+"""Streamed turn output. It is outside the channel and has no items; its `first` only identifies the frame."""
 MAC_BYTES: Final = 16
 _NO_MAC: Final = bytes(MAC_BYTES)
 CLUSTER_TAG_BYTES: Final = 8
@@ -93,7 +92,7 @@ class FrameHeader(msgspec.Struct, frozen=True, gc=False):
 
 
 def items_of(frame: bytes) -> tuple[int, ...] | None:
-    """Incarnation, sessions, first number and count of an own frame: the same in all its copies. None: it is no frame."""
+    """Identify an outgoing frame across retransmissions: incarnation, sessions, first, count. None if not a frame."""
     if len(frame) < HEADER_BYTES or not frame.startswith(MAGIC):
         return None
     fields = _HEADER.unpack_from(frame)
@@ -111,7 +110,7 @@ class FrameCodec:
         self._leaving: dict[tuple[str, str], tuple[bytes, blake3]] = {}
         """Channel -> its names as bytes, a hasher with its key."""
         self._arriving: dict[bytes, tuple[ParticipantId, ParticipantId, blake3]] = {}
-        """Lengths and names as they lie in a frame -> source, target, keyed hasher; only channels whose MAC has verified."""
+        """Encoded lengths and names -> source, target, keyed hasher. Only for channels whose MAC has verified."""
 
     def encode(
         self,
@@ -192,7 +191,7 @@ class FrameCodec:
         """
         size = len(frame)
         if size > FRAME_BYTES_MAX:
-            raise MalformedFrame(f"frame of {size} bytes; at most {FRAME_BYTES_MAX} are taken")
+            raise MalformedFrame(f"frame of {size} bytes; the limit is {FRAME_BYTES_MAX}")
         if size < _FRAME_BYTES_MIN:
             raise MalformedFrame(f"frame of {size} bytes; the shortest has {_FRAME_BYTES_MIN}")
         (
@@ -275,7 +274,7 @@ class FrameCodec:
 
 
 def cluster_tag(cluster: ClusterName) -> bytes:
-    """The 8 bytes by which a frame names its cluster. They find mistakes cheaply; the MAC keeps strangers out."""
+    """Return the 8-byte cluster tag. It detects misconfiguration cheaply; authentication is left to the MAC."""
     return blake3(cluster.encode()).digest(CLUSTER_TAG_BYTES)
 
 

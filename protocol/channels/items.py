@@ -1,7 +1,7 @@
 """Items: what a channel carries, as bytes.
 
-An item is ``u8 kind | u32 length | payload``, big endian. The same bytes lie back to back in a frame's body and in a recorded
-channel state, and a stream's running digest is over them. So it does not matter how items were batched.
+An item is ``u8 kind | u32 length | payload``, big endian. The same bytes lie back to back in a frame's body and in a
+recorded channel state, and a stream's running digest is over them. So it does not matter how items were batched.
 
 ========  ====  ==================================================
 kind      byte  payload
@@ -11,8 +11,8 @@ marker    2     u64 epoch, from 1
 end       3     empty; nothing follows on this stream
 ========  ====  ==================================================
 
-Every item takes one sequence number, whatever its kind. So the position of a cut on a channel is the number of its marker, and
-there is no second counter that could disagree.
+Every item takes one sequence number, whatever its kind. So the position of a cut on a channel is the number of its
+marker, and there is no second counter that could disagree.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ KIND_END: Final = 3
 ITEM_HEADER_BYTES: Final = 5
 MARKER_ITEM_BYTES: Final = ITEM_HEADER_BYTES + 8
 END_ITEM: Final[bytes] = b"\x03\x00\x00\x00\x00"
-"""The orderly end of a stream: counts as its marker for every open epoch."""
+"""The graceful end of a stream. It counts as the marker for every open epoch."""
 
 _header: Final = Struct(">BI")
 _pack_header: Final = _header.pack
@@ -75,11 +75,11 @@ def encode_message_item(envelope_bytes: bytes) -> bytes:
 
     Raises:
         LimitExceeded: More than `MESSAGE_BYTES_MAX`.
-        LocalProtocolError: Empty: no envelope is.
+        LocalProtocolError: The envelope is empty.
     """
     length = len(envelope_bytes)
     if length > MESSAGE_BYTES_MAX:
-        raise LimitExceeded(f"a message of {length} bytes; at most {MESSAGE_BYTES_MAX} are carried")
+        raise LimitExceeded(f"a message of {length} bytes; the limit is {MESSAGE_BYTES_MAX}")
     if not length:
         raise LocalProtocolError("an empty message")
     return message_header(length) + envelope_bytes
@@ -97,7 +97,7 @@ def encode_marker_item(epoch: Epoch) -> bytes:
 
 
 def split_messages(body: bytes, count: int) -> list[bytes] | None:
-    """The payloads of a body that is exactly so many messages. None: it is something else, and `split_items` tells what.
+    """Return the payloads if the body is exactly `count` messages. Otherwise return None: use `split_items`.
 
     Nearly all frames hold only messages. No Python loop runs for them here.
     """
@@ -132,12 +132,13 @@ def split_items(body: bytes | memoryview, count: int) -> list[bytes]:
         The encoded items, in order; each a `bytes` of its own, so that one kept item does not keep the frame.
 
     Raises:
-        MalformedFrame: Anything odd: an unknown kind, a wrong length, a wrong count, bytes left over, items after an end.
+        MalformedFrame: Anything odd: an unknown kind, a wrong length, a wrong count, bytes left over, items after an
+            end.
     """
     data = body if type(body) is bytes else bytes(body)
     end = len(data)
     if count < 0 or count * ITEM_HEADER_BYTES > end:
-        raise MalformedFrame(f"{count} items cannot lie in {end} bytes")
+        raise MalformedFrame(f"{count} items cannot fit in {end} bytes")
     items: list[bytes] = []
     append = items.append
     unpack = _unpack_header
@@ -149,7 +150,7 @@ def split_items(body: bytes | memoryview, count: int) -> list[bytes]:
         if kind != KIND_MESSAGE:
             _check_control(data, start, kind, length)
         elif not 0 < length <= MESSAGE_BYTES_MAX:
-            raise MalformedFrame(f"a message of {length} bytes; 1 to {MESSAGE_BYTES_MAX} are taken")
+            raise MalformedFrame(f"a message of {length} bytes; 1 to {MESSAGE_BYTES_MAX} are allowed")
         stop = start + ITEM_HEADER_BYTES + length
         append(data[start:stop])
         start = stop
@@ -207,7 +208,7 @@ def message_payload(item: bytes) -> bytes:
 
 
 def control_positions(items: Sequence[bytes]) -> list[int]:
-    """Where markers and ends lie among items. There are nearly always none, and then no Python loop runs.
+    """Find the markers and end items. There are usually none, in which case no Python loop runs.
 
     Returns:
         Indices, ascending; empty when all items are messages.

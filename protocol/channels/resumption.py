@@ -1,13 +1,14 @@
-"""Streams that outlive a session: which ones continue, and from which number on both ends compute the digest. Pure.
+"""Rules for resuming streams across sessions. No I/O.
 
-With `durability="turn"` a participant that crashed comes back with its log. Its new session continues the one before. Both belong to
-one *line*, which has the number of its first session. A participant begins a new line when it joins, and when it goes back to an epoch.
+With `durability="turn"`, a crashed participant restarts from its log, and its new session continues the previous one.
+Such sessions form a *lineage* (`line` in the code), identified by its first session number. A participant starts a new
+lineage when it joins or rolls back to an epoch.
 
-* The streams between two participants continue, with their numbers, as long as both keep their lines. Frames of the old session
-  are refused, as those of every session that has ended.
-* A log cannot keep a running digest, because a hash in the middle is not a value. So the digest begins anew at each resumption: it
-  covers the items behind the *base* of the stream. Both ends must use the same base. It is where the later of the two sessions said
-  in its registration that its ends stand, and the list of members tells it to both.
+* Streams between two participants keep their sequence numbers as long as both keep their lineages. Frames from an ended
+  session are rejected.
+* A hasher's intermediate state cannot be logged, so the running digest restarts at each resumption and covers only the
+  items after the stream's *base*. Both ends must use the same base: the position that the newer session reported when
+  it registered. The member list distributes it to both.
 """
 
 from __future__ import annotations
@@ -22,14 +23,14 @@ if TYPE_CHECKING:
     from protocol.members import Member
 
 GIVE_UP_LOG: Final = "CLEANCUT_GIVE_UP_LOG"
-"""Set to the line of an `UnfitLog`, this variable has that one log treated as damaged."""
+"""Set this environment variable to the lineage of an `UnfitLog` to treat that log as corrupt."""
 
 
 class Resumption(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What a participant that has its log says when it registers."""
+    """Sent at registration by a participant that resumes from its log."""
 
     session: int
-    """The last one that wrote the log."""
+    """The last session that wrote the log."""
     line: int
     incarnation: int
     streams: tuple[StreamEnd, ...] = ()
@@ -38,11 +39,11 @@ class Resumption(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     resumed: str = ""
     """The log's `protocol.members.Member.resumed`."""
     loaded: str = ""
-    """Ticket of a later order whose agents it has loaded again. They may have been placed here before the log had them."""
+    """Ticket of a later `Resume` whose agents were reloaded. They may have been placed here before being logged."""
 
 
 class UnfitLog(msgspec.Struct, frozen=True):
-    """A log that is whole, and that the code of a process cannot replay."""
+    """An intact log that the process's code cannot replay."""
 
     log: Resumption
     """Only its session, line and incarnation are known."""
@@ -50,15 +51,15 @@ class UnfitLog(msgspec.Struct, frozen=True):
 
 
 def ways_out_of_unfit(line: int) -> str:
-    """What an operator can do about an `UnfitLog` of this line."""
+    """Describe the operator's options for an `UnfitLog` of this lineage."""
     return (
-        "Start code that fits, or the code that wrote the log and end it in order. "
+        "Start compatible code, or start the code that wrote the log and shut it down gracefully. "
         f"To undo all turns since the newest epoch instead, start once with {GIVE_UP_LOG}={line}"
     )
 
 
 def line_of(member: Member) -> int:
-    """The line that a member's session belongs to."""
+    """Return the lineage of a member's session."""
     return member.line or member.session
 
 

@@ -1,1 +1,1 @@
-"""What participants and coordinators say to each other."""
+"""The control plane: messages between participants and coordinators."""

@@ -1,9 +1,9 @@
-"""Alerts: what holds work up at a participant, and may need a person. Heartbeats carry them to the leader.
+"""Alerts: conditions that block work at a participant and may need an operator.
 
-An alert describes the present. It ends when a heartbeat no longer has it. The leader evicts a worker by two of
-them (`coordinator.leader.fitness`).
+Heartbeats carry the current alerts to the leader; an alert clears when a heartbeat omits it. Two kinds can cause the
+leader to evict a worker (`coordinator.leader.fitness`).
 
-They also carry `Restart`: what a participant that logs its turns says about its next restart.
+Heartbeats also carry `Restart`, the estimated restart cost of a participant that logs its turns.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
 DISK_FULL: Final = "disk-full"
-"""A write to the participant's own folder waits for room."""
+"""A write to the participant's local folder is waiting for disk space."""
 DATABASE_AWAY: Final = "database-away"
-"""The database with the participant's log takes no commit."""
+"""The database that holds the participant's log is not accepting commits."""
 BLOCKED_LOOP: Final = "blocked-loop"
-"""Code holds the participant's event loop."""
+"""Code is blocking the participant's event loop."""
 UNREACHABLE_PEER: Final = "unreachable-peer"
-"""Nothing comes from another participant, although the leader hears both."""
+"""Nothing arrives from a peer, although both participants reach the leader."""
 NOT_JOINED: Final = "not-joined"
 """A worker runs and reaches the database, but has no session. The leader finds this out itself."""
 FAILED_START: Final = "failed-start"
@@ -38,7 +38,7 @@ STOPPED: Final = "stopped"
 DEAD_LETTERS: Final = "dead-letters"
 """An agent has dead letters."""
 DEADLOCK: Final = "deadlock"
-"""A call has failed lately, because it closed a circle of agents that waited for each other."""
+"""A call recently failed because it completed a cycle of agents waiting for each other."""
 LOST_INPUT: Final = "lost-input"
 """The participant has found lately that its folder lacks input which it may have acknowledged."""
 GAP: Final = "gap"
@@ -52,17 +52,17 @@ UNSAVED_FILES: Final = "unsaved-files"
 MISSING_AGENT: Final = "missing-agent"
 """Messages wait for an agent that nobody hosts."""
 OUTPUT_IN_DOUBT: Final = "output-in-doubt"
-"""An output was put aside lately, and its sink cannot tell whether it had an effect."""
+"""An output was recently set aside, and its sink cannot determine whether it took effect."""
 UNDONE_CALLS: Final = "undone-calls"
-"""A rollback has undone calls lately whose callers had their replies."""
+"""A recent rollback undid calls that had already been answered."""
 HELD_MESSAGE: Final = "held-message"
 """An agent's next message needs another version of the application."""
 RETRYING: Final = "retrying"
 """Messages have failed, and wait for their next attempt."""
 SUSPENDED: Final = "suspended"
-"""Agents wait for a host, since theirs has left in order. The leader knows this itself."""
+"""Agents are waiting for a host after theirs shut down gracefully. Raised by the leader."""
 RULE_BROKEN: Final = "rule-broken"
-"""One of the users' rules does not hold in the newest epoch that it was asked about. The leader knows this itself."""
+"""A user-defined rule is violated in the latest epoch it was evaluated on. Raised by the leader."""
 RULE_UNKNOWN: Final = "rule-unknown"
 """Such a rule has raised, hangs, or has no host."""
 
@@ -96,11 +96,11 @@ KINDS: Final = (
 
 
 class Alert(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """One kind of trouble of one agent."""
+    """One kind of problem, for one agent."""
 
     kind: str
     agent: str = ""
-    """"": it concerns no agent, as when other code holds the loop."""
+    """Empty if no agent is involved, for example when other code blocks the loop."""
     count: int = 1
     """How many messages, for `DEAD_LETTERS`, `MISSING_AGENT` and `RETRYING`; otherwise 1."""
     detail: str = ""
@@ -108,7 +108,7 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     sender: str = ""
     """Who sent the messages, for `MISSING_AGENT`."""
     peer: str = ""
-    """Who is not heard, for `UNREACHABLE_PEER`."""
+    """The unreachable participant, for `UNREACHABLE_PEER`."""
     peer_session: int = 0
     gap: str = ""
     """Its name, for `GAP`."""
@@ -136,23 +136,23 @@ class Alerts(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return Alerts(listed=tuple(alert for listed in by_kind.values() for alert in listed), totals=totals)
 
     def about_peers(self, at_work: Callable[[int], bool]) -> Alerts:
-        """These alerts, without those about peers whose session is not at work. Their silence says nothing about the network."""
-        named = [each for each in self.listed if each.kind == UNREACHABLE_PEER]
-        explained = [each for each in named if not at_work(each.peer_session)]
+        """Drop unreachable-peer alerts about inactive sessions, whose silence does not indicate a network fault."""
+        unreachable = [alert for alert in self.listed if alert.kind == UNREACHABLE_PEER]
+        explained = [alert for alert in unreachable if not at_work(alert.peer_session)]
         if not explained:
             return self
         totals = dict(self.totals)
         totals[UNREACHABLE_PEER] -= len(explained)
-        if len(explained) == len(named):  # Those that are not listed are probably gone, too.
+        if len(explained) == len(unreachable):  # Those that are not listed are probably gone, too.
             del totals[UNREACHABLE_PEER]
-        return Alerts(listed=tuple(each for each in self.listed if each not in explained), totals=totals)
+        return Alerts(listed=tuple(alert for alert in self.listed if alert not in explained), totals=totals)
 
 
 def one_line(text: str, length_max: int = ALERT_DETAIL_CHARS_MAX) -> str:
-    """Users' text, cut, and safe to encode and print: control characters and lone surrogates are escaped."""
+    """Truncate user text, and escape control characters and lone surrogates so that it is safe to print."""
     shown = text[: length_max + 1]
     if not shown.isprintable():
-        shown = "".join(each if each.isprintable() else ascii(each)[1:-1] for each in shown)
+        shown = "".join(char if char.isprintable() else ascii(char)[1:-1] for char in shown)
     return shown if len(shown) <= length_max else shown[: length_max - 3] + "..."
 
 
@@ -162,6 +162,6 @@ class Restart(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     ms: int = 0
     """Estimated time to load the state and read the logs."""
     replay_bytes: int = 0
-    """Of the log of turns."""
+    """Bytes of the turn log to replay."""
     answered: int = 0
     """Calls that were answered, and that only its log has. A takeover in place of the restart would undo them."""

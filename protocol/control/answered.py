@@ -1,8 +1,8 @@
-"""Calls from outside that have their reply although no committed epoch has their turn. Pure.
+"""Tracks external calls that were answered before a committed epoch included their turn. No I/O.
 
-With durability ``turn`` a reply leaves as soon as the log of turns has it. A takeover takes everybody back to an epoch, so
-these calls are handled again, and may get another reply. Each participant notes its own. The leader notes those that pass
-through its API or that a host tells it of, and speaks for processes that are gone.
+With durability ``turn``, a reply is sent as soon as it is in the turn log. A takeover rolls the cluster back to an
+epoch, so these calls are handled again and may get a different reply. Each participant tracks its own. The leader
+tracks those that pass through its API or that hosts report, so that it can raise the alert for dead processes.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 class AnsweredCall(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """One call whose reply has left. There are many, so the garbage collector does not look at them."""
+    """A call whose reply was sent. There are many, so instances are not tracked by the garbage collector."""
 
     participant: str
     session: int
@@ -30,30 +30,30 @@ class AnsweredCall(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """Its turn ended after the cut of this epoch, so only later ones have it."""
     agent: str
     name: str
-    """Its token. Without one, the id of its message."""
+    """The idempotency key, or the message id if there is none."""
 
 
 class AnsweredCalls:
-    """Those that a rollback would undo, and those that rollbacks have undone lately."""
+    """The calls that a rollback would undo, and those that recent rollbacks have undone."""
 
     def __init__(self) -> None:
         self.unsaved: dict[bytes, AnsweredCall] = {}
         """By the id of the call's message."""
         self._undone: list[tuple[int, AnsweredCall]] = []
-        """Each with the end of its alert."""
+        """Pairs of alert expiry time and call."""
         self._alerts: list[Alert] | None = None
         self._settled = (0, 0)
 
     def add(self, message: bytes, call: AnsweredCall) -> None:
-        """A reply has left, perhaps not for the first time."""
+        """Record that a reply was sent. Idempotent."""
         if len(self.unsaved) < ANSWERED_CALLS_MAX:
             self.unsaved.setdefault(message, call)
         incarnation, committed = self._settled
         if call.incarnation < incarnation or call.after < committed:
-            self._settled = (0, 0)  # it was overtaken on its way
+            self._settled = (0, 0)  # a late report: the next `settle` must check again
 
     def settle(self, ancestry: Ancestry, committed: int, now: int) -> list[AnsweredCall]:
-        """Forget the calls that an epoch has. Returns those that a rollback has undone since this was last asked.
+        """Forget calls included in a committed epoch. Return those undone by a rollback since the last check.
 
         Args:
             ancestry: Of the current incarnation.
@@ -63,30 +63,30 @@ class AnsweredCalls:
         if self._settled == (ancestry.incarnation, committed):
             return []
         self._settled = ancestry.incarnation, committed
-        undone = [each for each in self.unsaved.values() if ancestry.undone(each.incarnation, each.after)]
+        undone = [call for call in self.unsaved.values() if ancestry.undone(call.incarnation, call.after)]
         self.unsaved = {
-            message: each
-            for message, each in self.unsaved.items()
-            if each.incarnation >= ancestry.incarnation and each.after >= committed
+            message: call
+            for message, call in self.unsaved.items()
+            if call.incarnation >= ancestry.incarnation and call.after >= committed
         }
         self.add_undone(undone, now)
         return undone
 
     def add_undone(self, calls: Sequence[AnsweredCall], now: int) -> None:
         """A rollback has undone these calls."""
-        self._undone += ((now + UNDONE_CALLS_ALERT_NS, each) for each in calls)
+        self._undone += ((now + UNDONE_CALLS_ALERT_NS, call) for call in calls)
         del self._undone[:-ANSWERED_CALLS_MAX]
         if calls:
             self._alerts = None
 
     def undone(self, now: int) -> list[AnsweredCall]:
-        """The calls whose alert lasts."""
+        """Return the undone calls whose alert has not expired."""
         if self._undone and self._undone[0][0] <= now:
-            self._undone, self._alerts = [each for each in self._undone if each[0] > now], None
+            self._undone, self._alerts = [entry for entry in self._undone if entry[0] > now], None
         return [call for _, call in self._undone]
 
     def alerts(self, now: int) -> list[Alert]:
-        """The alerts about these calls. They are kept, since each heartbeat asks."""
+        """Return the alerts for undone calls. Cached, because every heartbeat needs them."""
         if self._alerts is None or (self._undone and self._undone[0][0] <= now):
             self._alerts = undone_alerts(self.undone(now))
         return self._alerts
@@ -94,10 +94,10 @@ class AnsweredCalls:
 
 def names_by_agent(calls: Iterable[AnsweredCall]) -> dict[str, list[str]]:
     """Agent -> the names of its calls."""
-    found: dict[str, list[str]] = {}
+    names: dict[str, list[str]] = {}
     for call in calls:
-        found.setdefault(call.agent, []).append(call.name)
-    return found
+        names.setdefault(call.agent, []).append(call.name)
+    return names
 
 
 def undone_alerts(calls: Iterable[AnsweredCall]) -> list[Alert]:
@@ -109,9 +109,10 @@ def undone_alerts(calls: Iterable[AnsweredCall]) -> list[Alert]:
 
 
 def undone_lines(calls: Iterable[AnsweredCall]) -> list[str]:
-    """Lines for the log, which name all of them."""
+    """Return log lines that list every undone call."""
     return [
-        f"a rollback has undone answered calls to {agent}, so these tokens may get another reply: {names[at : at + 100]!r}"
+        f"a rollback has undone answered calls to {agent}, so these tokens may get another reply: "
+        f"{names[at : at + 100]!r}"
         for agent, names in names_by_agent(calls).items()
         for at in range(0, len(names), 100)
     ]

@@ -14,7 +14,7 @@ class Busy(msgspec.Struct, frozen=True, kw_only=True):
 
     participant: _Text
     boot_id: _Text
-    """Names the process. It may not have read yet which session it has."""
+    """Identifies the process, which may not have received its session number yet."""
     agent: _Text = ""
     sentence: _Text = ""
-    """Which code holds the loop, for people; "": it has not held it for long."""
+    """Describes the code that is blocking the loop; empty if it has only been blocked briefly."""

@@ -39,7 +39,7 @@ class LocalConnection(Protocol):
         ...
 
     def hang_up(self) -> None:
-        """End the connection. The session goes on."""
+        """Close the connection. The session continues."""
         ...
 
 
@@ -65,12 +65,12 @@ class _Running(Protocol):
         ...
 
     async def close(self) -> None:
-        """End."""
+        """Shut down the coordinator."""
         ...
 
 
 class RunningFolder(LocalCoordinator, _Running, Protocol):
-    """The coordinator of a program that has one folder."""
+    """The embedded coordinator in folder mode."""
 
     declared_before: tuple[str, ...]
     """The agents that the last process has declared."""
@@ -80,17 +80,17 @@ class RunningWorker(_Running, Protocol):
     """The coordinator in a worker of a cluster in a database."""
 
     durability: str
-    """The cluster's; "": it had none yet."""
+    """The cluster's durability mode; empty if it was not set yet."""
 
 
 class Whereabouts(NamedTuple):
-    """What that coordinator tells its worker."""
+    """The leader's location and the local coordinator's health, as reported to its worker."""
 
     leader: str = ""
-    """URL of its API; "": nobody leads."""
+    """URL of the leader's API; empty if there is no leader."""
     term: int = 0
     urls: tuple[str, ...] = ()
-    """That, and some coordinators that pass requests on."""
+    """The leader's URL, plus some coordinators that forward requests."""
     failure: SnapshotError | None = None
     """Why the coordinator has ended."""
     unready: tuple[str, ...] = ()

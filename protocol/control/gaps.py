@@ -1,7 +1,8 @@
-"""A gap: a time in which steps may have been done that no effect ledger knows of (P7, P14).
+"""Gaps: periods in which steps may have run without any surviving effect ledger recording them (P7, P14).
 
-Whoever makes the loss marks it. `cleancut recover` and the restore of a backup's epoch open a gap in the coordinators' ledger. A
-database, Redis and a participant's folder name their own. Each is an alert until an operator closes it by its name.
+The component that loses the records reports the gap. `cleancut recover` and restoring an epoch from a backup open one
+in the coordinators' ledger. A database, Redis and a participant's folder each report their own. A gap raises an alert
+until an operator closes it by name.
 """
 
 from __future__ import annotations
@@ -14,15 +15,15 @@ from protocol.limits import GAPS_CLOSED_MAX
 
 
 class Gap(msgspec.Struct, frozen=True, kw_only=True):
-    """The one that the coordinators keep. It concerns all participants."""
+    """The cluster-wide gap stored by the coordinators."""
 
     name: str
     why: str
-    """In words."""
+    """Human-readable cause."""
     at: int
     """Wall clock, ns, of its end."""
     holds: bool = True
-    """An unknown step without a resolver is in doubt. False: it is done, and only resolvers are asked first."""
+    """True: an unrecorded step without a resolver is in doubt. False: it runs; resolvers are still consulted first."""
 
 
 class Gaps(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -33,13 +34,13 @@ class Gaps(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Names, the oldest first."""
 
     def with_open(self, gap: Gap) -> Gaps:
-        """After another loss. Its gap stands for an earlier one, too."""
+        """Return a copy with this gap open. It absorbs any gap that is already open."""
         holds = gap.holds or (self.open is not None and self.open.holds)
         return Gaps(open=msgspec.structs.replace(gap, holds=holds), closed=self.closed)
 
     def with_closed(self, name: str) -> Gaps:
-        """After an operator has checked the steps of that time."""
-        closed = (*(each for each in self.closed if each != name), name)[-GAPS_CLOSED_MAX:]
+        """Return a copy with this gap closed, after an operator has checked the affected steps."""
+        closed = (*(other for other in self.closed if other != name), name)[-GAPS_CLOSED_MAX:]
         return Gaps(open=None if self.open is None or self.open.name == name else self.open, closed=closed)
 
 

@@ -1,7 +1,7 @@
-"""Who hosts which agent, as those are told who go straight to a host; and what a host's API needs of its participant. Pure.
+"""Routing information for clients that connect directly to an agent's host, and the host API's interfaces. No I/O.
 
-A host answers requests for its own agents on the port where its peers connect. It speaks plain HTTP only on loopback, and
-TLS everywhere (`protocol.host_certificates`).
+A host answers requests for its own agents on the port where its peers connect. It speaks plain HTTP only on loopback,
+and TLS everywhere (`protocol.host_certificates`).
 """
 
 from __future__ import annotations
@@ -27,15 +27,16 @@ if TYPE_CHECKING:
     from protocol.members import Member
 
 WORKERS_HEADER: Final = "Cleancut-Workers"
-"""On the answers of a coordinator that is one of the workers of a database."""
+"""Response header set by a coordinator that runs in a database-mode worker."""
 HOST_HEADER: Final = "Cleancut-Host"
 """On every answer of a host: its id."""
 CLUSTER_HEADER: Final = "Cleancut-Cluster"
-"""On a request: the cluster that is meant. A fork may have the same secret and agents, and later the same port."""
+"""Request header naming the intended cluster. A fork may have the same secret and agents, and later the same port."""
 NOT_HERE: Final = "not-here"
 
 HOST_CONNECTIONS_MAX: Final = 4_096
-"""Connections of clients at one participant, and at most a third of its open files. Three quarters may wait for replies."""
+"""Connections of clients at one participant, and at most a third of its open files. Three quarters may wait for
+replies."""
 HTTP_IDLE_SECONDS: Final = 30.0
 """A connection must bring a complete request within this time. Otherwise slow clients could take all connections."""
 HTTP_HANDSHAKE_SECONDS: Final = 5.0
@@ -43,12 +44,12 @@ HTTP_HANDSHAKE_SECONDS: Final = 5.0
 
 
 class Ticket(msgspec.Struct, frozen=True, kw_only=True):
-    """The way to a host that has a key of its own. It must never see the caller's token, since it could use that."""
+    """Credentials for a host that has its own key. The host must never see the caller's token, which it could reuse."""
 
     url: str
     """Where it answers requests for its agents."""
     token: str
-    """Has the caller's rights, at this process alone."""
+    """An access token with the caller's permissions, valid only at this process."""
     certificate: str
     """The SHA-256 of its TLS certificate, in hex."""
 
@@ -63,9 +64,9 @@ class Host(msgspec.Struct, frozen=True, kw_only=True):
     address: str
     """Where other participants reach it."""
     agents: tuple[str, ...] = ()
-    """Those that it hosts by name. With ``agent`` in the query: only that one."""
+    """The agents placed here by name. With ``agent`` in the query: only that agent."""
     shards: Shards = NO_SHARDS
-    """Those of its agents on demand. With ``agent`` in the query: none."""
+    """Its shards of on-demand agents. Empty with ``agent`` in the query."""
     ticket: Ticket | msgspec.UnsetType = msgspec.UNSET
     """Only in a cluster with separate keys, and only from a coordinator."""
 
@@ -76,7 +77,7 @@ class Hosts(msgspec.Struct, frozen=True, kw_only=True):
     cluster: str
     """Its name."""
     hosts: tuple[Host, ...]
-    """Without those that are lost or leaving."""
+    """Excludes participants that are lost or shutting down."""
     authority: str | None = None
     """The certificate that has signed those of the hosts, as PEM. None: no ``url`` begins with ``https``."""
 
@@ -98,16 +99,16 @@ def keeps(member: Member, agent: str) -> bool:
 def hosts_of(
     members: Iterable[Member], *, plain: bool, agent: str = "", ticket: Callable[[str], str] | None = None
 ) -> tuple[Host, ...]:
-    """The members that take input now.
+    """Return the members that currently accept input.
 
     Args:
-        members: Of a topology.
-        plain: Whoever asks has come over loopback without TLS. For all others ``127.0.0.1`` may be another machine, and
-            their token must not go to whatever listens there.
-        agent: Only its host.
-        ticket: With separate keys: gives the caller's token for a `process_of`, or "".
+        members: The topology's members.
+        plain: The caller connected over loopback without TLS. For other callers ``127.0.0.1`` may be a different
+            machine, and their token must not be sent to whatever listens there.
+        agent: If set, return only this agent's host.
+        ticket: With separate keys: returns the caller's token for a `process_of`, or "".
     """
-    found = []
+    hosts = []
     for member in members:
         if member.leaving or not (member.agents or member.shards):
             continue
@@ -120,19 +121,19 @@ def hosts_of(
         host = Host(participant=member.id, url=None if ticket else url, address=address, agents=agents, shards=shards)
         if ticket and url and (certificate := certificate_of(member.address)):
             token = ticket(process_of(member.id, member.address))
-            way = Ticket(url=url, token=token, certificate=certificate.hex()) if token else msgspec.UNSET
-            host = msgspec.structs.replace(host, ticket=way)
-        found.append(host)
-    return tuple(found)
+            host_ticket = Ticket(url=url, token=token, certificate=certificate.hex()) if token else msgspec.UNSET
+            host = msgspec.structs.replace(host, ticket=host_ticket)
+        hosts.append(host)
+    return tuple(hosts)
 
 
 def needs_authority(hosts: Iterable[Host]) -> bool:
     """Whether one of them is reached with TLS."""
-    return any(each.url and each.url.startswith("https:") for each in hosts)
+    return any(host.url and host.url.startswith("https:") for host in hosts)
 
 
 class Hosting(Protocol):
-    """A participant, as the routes that it serves see it."""
+    """The participant interface used by the host's HTTP routes."""
 
     id: str
     cluster: str
@@ -140,7 +141,7 @@ class Hosting(Protocol):
 
     @property
     def members(self) -> Sequence[Member]:
-        """Of its topology."""
+        """The members of the current topology."""
         ...
 
     def has(self, agent: str) -> bool:
@@ -148,11 +149,11 @@ class Hosting(Protocol):
         ...
 
     async def take(self, asked: Ingest) -> Ingested | None:
-        """Take an input, or refuse it. None: nobody knows whether it was taken."""
+        """Accept or reject an input. Returns None if the outcome is unknown."""
         ...
 
     async def reply(self, what: ReadReply) -> dict[str, Any]:
-        """How a call stands, as a coordinator would be told."""
+        """Return a call's status, in the same form as for a coordinator."""
         ...
 
     async def events(self, listener: Listener, seconds: float) -> list[dict[str, Any]]:
@@ -160,15 +161,15 @@ class Hosting(Protocol):
         ...
 
     async def revoked(self) -> Mapping[str, int] | None:
-        """See `protocol.control.messages.Revoked`. None: neither the leader nor the store has said it within the last seconds."""
+        """Return `protocol.control.messages.Revoked.names`; None if neither leader nor store confirmed it recently."""
         ...
 
     def measure(self) -> Measures:
-        """For its metrics."""
+        """Collect the participant's metrics."""
         ...
 
     def refused(self, entry: AuditEntry) -> None:
-        """Have a refusal put into the audit."""
+        """Record a rejected request in the audit log."""
         ...
 
 

@@ -1,12 +1,14 @@
-"""What crosses the control connection between a participant and the coordinators.
+"""Messages on the control connection between a participant and the coordinators.
 
-Control messages are msgpack maps with a ``type`` tag, one for each WebSocket message. Unknown fields are ignored and missing
-ones take their default. Both ends speak the same version (`protocol.control.same_version`). An unknown tag is a `MalformedFrame`.
+Control messages are msgpack maps with a ``type`` tag, one for each WebSocket message. Unknown fields are ignored and
+missing ones take their default. Both ends speak the same version (`protocol.control.same_version`). An unknown tag is a
+`MalformedFrame`.
 
-An order from a coordinator carries its term, the incarnation, and the session that it is for. A participant obeys the highest term that
-it has seen, and ignores orders for another session (R1).
+A coordinator's command carries its term, the incarnation and the target session. A participant obeys only the highest
+term it has seen, and ignores commands for other sessions (R1). Fields named `sentence` hold a human-readable
+explanation.
 
-Source of the handshake: `Register` -> `Registered` -> `TopologyChanged` -> `TopologyAccepted` -> member.
+The handshake: `Register` -> `Registered` -> `TopologyChanged` -> `TopologyAccepted` -> member.
 """
 
 # No postponed annotations here: msgspec would compile each of them at every start.
@@ -64,25 +66,25 @@ class Register(Control, frozen=True, kw_only=True, tag="register"):
     session: int = 0
     """Session to resume, 0: none."""
     incarnation: int = 0
-    """Highest incarnation entered by any life of this participant, 0: none."""
+    """Highest incarnation entered by any process of this participant; 0 if none."""
     kinds: tuple[str, ...] = ()
     """Kinds of agents that it can take from others."""
     dry_run: bool = False
     """Its store belongs to a fork (`protocol.restore.forks`), so it does no steps and writes to no sink."""
     durability: str = "epoch"
-    """Its setting. The cluster's policy must say the same."""
+    """The participant's durability mode. It must match the cluster's policy."""
     resumes: Resumption | None = None
     """It wants to continue from its log of turns; None: it has no log, or cannot read it."""
     unfit: UnfitLog | None = None
-    """It is refused if that log still counts."""
+    """A log that this code cannot replay. Registration is refused if that log is still current."""
     hosts: tuple[str, ...] = ()
-    """Kinds whose agents it begins on demand."""
+    """The kinds of on-demand agents that it hosts."""
     written: Written = NOTHING_WRITTEN
     """What its folder held when the process started."""
     shared_log: bool = False
-    """Its log is in a database, where other hosts can go on from it."""
+    """Its log is in a database, so other hosts can recover from it."""
     stands_in: str = ""
-    """The host in whose process it runs, and whose token it may have (`StandIn`); "": it is the participant itself."""
+    """For a recovery worker (`StandIn`): the host it runs in, whose token it may use. Otherwise empty."""
     rules: dict[str, bool] = {}
     """The rules of its program -> whether they hold outputs back."""
     catalog: str = ""
@@ -90,7 +92,7 @@ class Register(Control, frozen=True, kw_only=True, tag="register"):
 
 
 class WaitingAgent(msgspec.Struct, frozen=True, kw_only=True):
-    """An agent whose turn is parked until somebody decides what became of a step."""
+    """An agent whose turn is parked until an operator settles a step."""
 
     agent: str
     step: str
@@ -105,19 +107,19 @@ class Heartbeat(Control, frozen=True, kw_only=True, tag="heartbeat"):
     session: int
     open_epochs: tuple[int, ...] = ()
     base: int = 0
-    """The oldest epoch whose objects this participant may still read or name. The collector keeps it, and all later ones."""
+    """The oldest epoch this participant may still read or reference. The collector keeps it and all later ones."""
     waiting: tuple[WaitingAgent, ...] = ()
-    """The first `WAITING_LISTED_MAX` agents that wait for somebody's decision; for people, not for the leader's machine."""
+    """The first `WAITING_LISTED_MAX` agents that await an operator's decision. For display only."""
     waiting_count: int = 0
     questions: int = 0
-    """Open ones."""
+    """Number of open questions."""
     alerts: Alerts = Alerts()
-    """For people, as `waiting`."""
+    """The current alerts, for operators."""
     restart: Restart | msgspec.UnsetType = msgspec.UNSET
-    """For people. Unset: turns are not logged."""
+    """Estimated restart cost, for display. Unset if turns are not logged."""
     written: Written = NOTHING_WRITTEN
     ending: bool = False
-    """A signal has told it to leave. Coordinators that are told to end wait for it."""
+    """It has received a shutdown signal. Coordinators that are also shutting down wait for it."""
     workspaces: bool = False
     """Its agents have workspaces, so it is asked to save outside edits before a triggered epoch."""
 
@@ -135,10 +137,10 @@ class Activity(Control, frozen=True, kw_only=True, tag="activity"):
 
     session: int
     epoch: int
-    """The newest cut that has not failed; 0: this process has made none since it began or went back."""
+    """The newest cut that has not failed; 0 if there was none since the process started or rolled back."""
     changed: bool
     due: str = ""
-    """The limit that is reached, in words."""
+    """Describes the trigger limit that was reached."""
 
 
 class TopologyAccepted(Control, frozen=True, kw_only=True, tag="topology-accepted"):
@@ -149,16 +151,17 @@ class TopologyAccepted(Control, frozen=True, kw_only=True, tag="topology-accepte
 
 
 class EpochProgress(Control, frozen=True, kw_only=True, tag="epoch-progress"):
-    """Not replicated; for blame, live views and `AwaitMarkers`."""
+    """A participant's progress in an epoch. Not replicated; used for diagnosis, live views and `AwaitMarkers`."""
 
     session: int
     epoch: int
     phase: str
-    """The phase that it is in: ``channels`` (its state is recorded, markers are awaited), ``encode``, ``upload``, ``report``."""
+    """The phase that it is in: ``channels`` (its state is recorded, markers are awaited), ``encode``, ``upload``,
+    ``report``."""
     open_channels: tuple[str, ...] = ()
     """Sources of the channels whose marker has not come."""
     marked: tuple[str, ...] | None = None
-    """In the first one of an epoch: targets of the channels that got a marker at the cut. The others were idle. None: all get one."""
+    """In an epoch's first report: the targets that got a marker at the cut (the rest were idle). None means all."""
 
 
 class LocalReport(Control, frozen=True, kw_only=True, tag="local-report"):
@@ -179,7 +182,7 @@ class LocalReport(Control, frozen=True, kw_only=True, tag="local-report"):
     timings: dict[str, int] = {}
     """Phase -> nanoseconds since this participant's cut (``record`` itself: duration)."""
     head: bytes = b""
-    """The object that `snapshot` names, if it is new and small and the store is distant. The leader then need not read it."""
+    """The snapshot object itself, if it is new and small and the store is remote. Saves the leader a read."""
 
 
 class EpochFailed(Control, frozen=True, kw_only=True, tag="epoch-failed"):
@@ -205,7 +208,7 @@ class EpochRequested(Control, frozen=True, kw_only=True, tag="epoch-requested"):
 
 
 class Restored(Control, frozen=True, kw_only=True, tag="restored"):
-    """The agents placed here have the state of the epoch, and have done nothing since. Sent again for each repeated order."""
+    """The agents placed here have loaded the epoch and have not run yet. Sent for every repeated `Restore`."""
 
     session: int
     incarnation: int
@@ -220,8 +223,9 @@ class RestoreFailed(Control, frozen=True, kw_only=True, tag="restore-failed"):
     session: int
     incarnation: int
     kind: str
-    """``corrupt``: an object is damaged or gone. ``unfit``: the code does not fit the state. ``store``: the store did not answer.
-    ``entered``: this participant has been in that incarnation before."""
+    """``corrupt``: an object is corrupt or missing. ``unfit``: the code is incompatible with the state. ``store``: the
+    store did not respond. ``entered``: this participant has already been in that incarnation.
+    """
     cause: str
     """A sentence with agent, field or object."""
 
@@ -232,24 +236,26 @@ class Ingested(Control, frozen=True, kw_only=True, tag="ingested"):
     session: int
     request: int
     code: str = ""
-    """"": taken, durable. Else why not: ``overloaded``, ``token-conflict``, ``bad-message``, ``no-agent``, ``no-input-log``, ..."""
+    """Empty if durably accepted. Otherwise an error code such as ``overloaded``, ``token-conflict``, ``bad-message``,
+    ``no-agent`` or ``no-input-log``.
+    """
     sentence: str = ""
     message: str = ""
     """Id of the message that it made, hex."""
     position: int = 0
     """In the participant's input log."""
     duplicate: bool = False
-    """The token had come before: nothing was done again."""
+    """The idempotency key was already known, so the input was not processed again."""
     dead_letter: str = ""
     """If that input is a dead letter: why, and how to retry it."""
     ignored: tuple[str, ...] = ()
     """Fields of the body that the message does not have."""
     reply: bytes = b""
-    """It was a read, and is no input: how the call has ended, as in the answer to a `ReadReply`."""
+    """For a read-only request, which is not logged as input: its outcome, as in the response to `ReadReply`."""
 
 
 class CallsAnswered(Control, frozen=True, kw_only=True, tag="calls-answered"):
-    """Replies have gone straight to clients, and no epoch has them. Not one of `ToCoordinator`: it is for people."""
+    """Reports direct replies to clients that no epoch includes yet. For alerts only; not in `ToCoordinator`."""
 
     session: int
     calls: tuple[tuple[bytes, AnsweredCall], ...]
@@ -257,13 +263,13 @@ class CallsAnswered(Control, frozen=True, kw_only=True, tag="calls-answered"):
 
 
 class AskRevoked(Control, frozen=True, kw_only=True, tag="ask-revoked"):
-    """A host that checks tokens by itself asks what is revoked, and tells whom it has refused. Not one of `ToCoordinator`."""
+    """A host that verifies tokens fetches the revocation list and reports rejections. Not in `ToCoordinator`."""
 
     session: int
     asked_at: int
     """By the participant's clock."""
     stamp: int = 0
-    """Of the list that it has."""
+    """Version of the revocation list that the host already has."""
     refusals: Annotated[tuple[AuditEntry, ...], msgspec.Meta(max_length=2 * ROWS_MAX)] = ()
 
 
@@ -274,7 +280,7 @@ class Revoked(Control, frozen=True, kw_only=True, tag="revoked"):
     asked_at: int
     stamp: int
     names: dict[str, int] | None
-    """Name -> the instant up to which its tokens are void. None: the participant has this list."""
+    """Token name -> time up to which its tokens are revoked. None if the participant's list is current."""
 
 
 class Inspected(Control, frozen=True, kw_only=True, tag="inspected"):
@@ -292,11 +298,11 @@ class Inspected(Control, frozen=True, kw_only=True, tag="inspected"):
     effects_count: int | None = None
     notes: tuple[str, ...] = ()
     unfit: tuple[tuple[str, str], ...] | None = None
-    """Agents whose states the code here cannot take, each with the reason; None: they were not decoded."""
+    """Agents whose state is incompatible with this code, with reasons. None if states were not decoded."""
     undecodable: tuple[tuple[str, str], ...] = ()
     """Agents with messages that wait for them and that the code here cannot decode."""
     inputs: LaterInputs | str = "it was not asked"
-    """A text says why the log was not read."""
+    """The inputs accepted after the epoch, or the reason why the log was not read."""
 
 
 class Consulted(Control, frozen=True, kw_only=True, tag="consulted"):
@@ -305,7 +311,9 @@ class Consulted(Control, frozen=True, kw_only=True, tag="consulted"):
     session: int
     request: int
     code: str = ""
-    """"": done. Else why not: ``no-effect``, ``no-question``, ``under-way``, ``settled-before``, ``bad-value``, ..."""
+    """Empty on success. Otherwise an error code such as ``no-effect``, ``no-question``, ``under-way``,
+    ``settled-before`` or ``bad-value``.
+    """
     sentence: str = ""
     body: bytes = b""
     """JSON object, at most `CONSULT_BYTES_MAX`."""
@@ -318,7 +326,7 @@ class Leave(Control, frozen=True, kw_only=True, tag="leave"):
 
 
 class Suspend(Control, frozen=True, kw_only=True, tag="suspend"):
-    """Leave, and keep the agents. They run no turn any more in this incarnation. Answered by `Left`, after an epoch."""
+    """Leave, suspending the agents: they run no more turns in this incarnation. Answered by `Left` after an epoch."""
 
     session: int
     incarnation: int
@@ -331,7 +339,7 @@ class Suspend(Control, frozen=True, kw_only=True, tag="suspend"):
 
 
 class Release(Control, frozen=True, kw_only=True, tag="release"):
-    """These shards run no turn here any more, and are for other hosts. Repeated until a topology has them as released."""
+    """Hand these stopped shards over to other hosts. Repeated until a topology shows them as released."""
 
     session: int
     topology: int
@@ -348,11 +356,11 @@ class ResumeReady(Control, frozen=True, kw_only=True, tag="resume-ready"):
     failure: str = ""
     """Why the agents cannot be loaded; "": they are loaded."""
     declined: bool = False
-    """Despite the failure, it would accept an order with `Resume.last_resort`."""
+    """Despite the failure, it would accept a command with `Resume.last_resort`."""
 
 
 class StandInFailed(Control, frozen=True, kw_only=True, tag="stand-in-failed"):
-    """Answer to `StandIn`, if the stand-in has ended without a session."""
+    """Answer to `StandIn` if the recovery worker exited without obtaining a session."""
 
     session: int
     participant: str
@@ -375,7 +383,7 @@ class RuleAnswered(Control, frozen=True, kw_only=True, tag="rule-answered"):
 
 
 class StreamBroken(Control, frozen=True, kw_only=True, tag="stream-broken"):
-    """A peer that continued from its log lacks something that it had acknowledged: its disk has lost what was synced.
+    """A peer that resumed from its log is missing items it had acknowledged: its disk lost synced data.
 
     Only a rollback helps. The message is repeated after each `Registered` as long as that session is a member.
     """
@@ -403,16 +411,16 @@ class Registered(Control, frozen=True, kw_only=True, tag="registered"):
     durability: str = "epoch"
     """The cluster's durability: ``epoch`` or ``turn``."""
     line: int = 0
-    """The line that the session belongs to (`protocol.channels.resumption`); 0: it begins one."""
+    """The session's lineage (`protocol.channels.resumption`); 0 if it starts a new one."""
     ancestry: Ancestry = Ancestry(incarnation=1)
     before: str = ""
-    """Boot id of the last process that had registered under this id before; "": there was none, or this leader does not know."""
+    """Boot id of the previous process with this participant id; empty if none or unknown to this leader."""
     returns: bool = False
-    """An earlier process has run the agents. If this one joins without a rollback, they begin again with the same ids."""
+    """An earlier process ran these agents. If this one joins without a rollback, they restart with the same ids."""
     written: Written = NOTHING_WRITTEN
     """What its folder must hold, as far as the leader knows."""
     was_lost: bool = False
-    """The session before this one has not left in order."""
+    """The previous session did not shut down gracefully."""
     triggers: Triggers | None = None
     """None: the leader wants no `Activity`."""
     lease_rule: LeaseRule = "none"
@@ -445,7 +453,7 @@ class CatalogsChanged(Control, frozen=True, kw_only=True, tag="catalogs-changed"
 
 
 class OutputsCleared(Control, frozen=True, kw_only=True, tag="outputs-cleared"):
-    """The clearance has changed. It is told ahead of each commit that it concerns."""
+    """The output clearance has changed. Sent before each commit that it affects."""
 
     term: int
     session: int
@@ -454,7 +462,7 @@ class OutputsCleared(Control, frozen=True, kw_only=True, tag="outputs-cleared"):
 
 
 class AskRule(Control, frozen=True, kw_only=True, tag="ask-rule"):
-    """Ask a rule about a committed epoch. Answered by `RuleAnswered`."""
+    """Evaluate a user-defined rule on a committed epoch. Answered by `RuleAnswered`."""
 
     term: int
     session: int
@@ -470,15 +478,15 @@ class LeaseRenewed(Control, frozen=True, kw_only=True, tag="lease-renewed"):
     term: int
     session: int
     asked_at: int | None
-    """From `RenewLease`. None: nobody has asked, and only the rule has changed."""
+    """Echoed from `RenewLease`. None for an unsolicited message that only changes the rule."""
     lease_rule: LeaseRule
 
 
 class RegisterRefused(Control, frozen=True, kw_only=True, tag="register-refused"):
     """Answer to `Register`; the connection is closed.
 
-    Codes: ``id-taken``, ``wrong-cluster``, ``wrong-version``, ``bad-name``, ``agent-taken``, ``fenced``, ``not-leader``,
-    ``full`` (for now), ``too-many`` (for ever), ``dry-run``, ``durability``, ``left``.
+    Codes: ``id-taken``, ``wrong-cluster``, ``wrong-version``, ``bad-name``, ``agent-taken``, ``fenced``,
+    ``not-leader``, ``full`` (for now), ``too-many`` (for ever), ``dry-run``, ``durability``, ``left``.
     """
 
     code: str
@@ -501,13 +509,13 @@ class TopologyChanged(Control, frozen=True, kw_only=True, tag="topology-changed"
     """Kinds of agents that may come: participants take them, or have hosted them. Messages to them are not refused."""
     suspended_shards: Shards = NO_SHARDS
     renewed: Shards = NO_SHARDS
-    """Shards whose agents were given up once. An agent that begins there may have the name of an earlier one."""
+    """Shards whose agents were once abandoned. A new agent there may reuse an earlier agent's name."""
     state_versions: dict[str, int] = {}
     """Kind -> the highest state version among the members that stay, if it is above 1."""
 
 
 class Restore(Control, frozen=True, kw_only=True, tag="restore"):
-    """Enter this incarnation with the state of an epoch, and wait. `TopologyChanged` for this incarnation is the order to begin.
+    """Load an epoch, enter this incarnation, and wait for its `TopologyChanged` before running.
 
     Answered by `Restored` or `RestoreFailed`, each time that it comes.
     """
@@ -522,50 +530,51 @@ class Restore(Control, frozen=True, kw_only=True, tag="restore"):
     newest_epoch: int
     """Highest epoch ever started: older markers are stale."""
     elapsed_ns: int
-    """From the start of the epoch to this order: timers that were due meanwhile are overdue."""
+    """From the start of the epoch to this command: timers that were due meanwhile are overdue."""
     version: int
     """Topology of the incarnation."""
     members: tuple[Member, ...]
     """Its members, with the agents placed on each."""
     renames: tuple[tuple[str, str], ...] = ()
-    """Agents that come back under another name, as (name in the epoch, name from now on); see `protocol.restore.renames`."""
+    """Agents restored under a new name, as (old name, new name); see `protocol.restore.renames`."""
     ancestry: Ancestry = Ancestry(incarnation=1)
     elsewhere: dict[str, tuple[str, ...]] = {}
-    """Participant -> agents that have run there since the epoch, and that are placed on this one now (`protocol.restore.former_hosts`)."""
+    """Participant -> agents that have run there since the epoch, and that are placed on this one now
+    (`protocol.restore.former_hosts`)."""
     returns: bool = False
     """An earlier process of this participant was lost, so its agents may have run before."""
     suspended: tuple[SuspendedPart, ...] = ()
     """What stays suspended in this incarnation."""
     ages: dict[int, int] = {}
-    """Earlier epochs with which agents were suspended -> ns from their start to that of the order's epoch."""
+    """Earlier epochs with which agents were suspended -> ns from their start to that of the restored epoch."""
     stays: tuple[Stay, ...] = ()
     """Former hosts on which shards have run since the epoch."""
     note: bool | msgspec.UnsetType = msgspec.UNSET
-    """Keep this order beside the log before answering it (`NewMember`)."""
+    """Persist this command next to the log before answering it (see `NewMember`)."""
 
 
 class Resume(Control, frozen=True, kw_only=True, tag="resume"):
-    """Load suspended agents, and wait. A topology with this ticket is the order to begin. Answered by `ResumeReady`."""
+    """Load suspended agents, and run them once a topology has this ticket. Answered by `ResumeReady`."""
 
     term: int
     session: int
     incarnation: int
     ticket: str
-    """Names this order."""
+    """Identifies this command."""
     part: SuspendedPart
     """Without a snapshot: the agents are new (`coordinator.leader.handovers`)."""
     agents: tuple[str, ...]
-    """Those of the part that are to come here."""
+    """The part's agents that this member should load."""
     shards: Shards = NO_SHARDS
     elapsed_ns: int
-    """From the start of the part's epoch to this order."""
+    """From the start of the part's epoch to this command."""
     ancestry: Ancestry
     last_resort: bool = False
     """No other host is left to try, so agents on demand that the member cannot run are to be carried as bytes."""
 
 
 class NewMember(msgspec.Struct, frozen=True, kw_only=True):
-    """A lost member that may not have begun its log of turns. Its stand-in then does that."""
+    """A lost member that may not have created its turn log yet. Its recovery worker then creates it."""
 
     member: Member
     ancestry: Ancestry
@@ -574,7 +583,10 @@ class NewMember(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class StandIn(Control, frozen=True, kw_only=True, tag="stand-in"):
-    """Go on from a lost participant's log under its id, and leave in order (`coordinator.leader.stand_ins`). Idempotent."""
+    """Start a recovery worker (`coordinator.leader.stand_ins`). Idempotent.
+
+    It resumes from a lost participant's log under that participant's id, and then shuts down gracefully.
+    """
 
     term: int
     session: int
@@ -586,12 +598,14 @@ class StandIn(Control, frozen=True, kw_only=True, tag="stand-in"):
     targets: tuple[str, ...] | None
     """What to register with."""
     newest: int = 0
-    """The newest session of anybody. After `cleancut recover`, the log may be of one between the two that the ledger lacks."""
+    """The cluster's newest session. After `cleancut recover`, the log may belong to a session between `lost` and this
+    one that is missing from the ledger.
+    """
     new: NewMember | msgspec.UnsetType = msgspec.UNSET
 
 
 class Ingest(Control, frozen=True, kw_only=True, tag="ingest"):
-    """Outside input that came to the coordinators' API; answered by `Ingested`. Not one of `ToParticipant`: it is no order."""
+    """External input forwarded from the coordinators' API. Answered by `Ingested`. Not in `ToParticipant`."""
 
     session: int
     request: int
@@ -605,7 +619,7 @@ class Ingest(Control, frozen=True, kw_only=True, tag="ingest"):
     body: bytes
     """JSON."""
     token: str = ""
-    """"": none."""
+    """The idempotency key; empty if none."""
     call: bool = False
     """The agent is to keep its reply."""
     when_busy: Literal["wait", "cancel", "refuse"] = "wait"
@@ -617,24 +631,27 @@ class Ingest(Control, frozen=True, kw_only=True, tag="ingest"):
 
 
 class Inspect(Control, frozen=True, kw_only=True, tag="inspect"):
-    """Asks what a restore of this epoch would meet here. Answered by `Inspected`; nothing is changed. Not one of `ToParticipant`."""
+    """Preview a restore of this epoch, changing nothing. Answered by `Inspected`. Not in `ToParticipant`."""
 
     session: int
     request: int
     """Unique on this connection, over `Ingest`, `Inspect` and `Consult`."""
     epoch: int
     agents: tuple[str, ...] = ()
-    """Of the epoch: those whose states this participant is to decode, since it hosts them or would take them."""
+    """The agents whose state this participant should decode, because it hosts them or would receive them."""
     shards: Shards = NO_SHARDS
     """The same for agents on demand."""
     samples: bool = False
     """Of the agents in sleeper files, only samples are decoded."""
     left_out: tuple[LeftOut, ...] | None = None
-    """If set, only the later input is asked for, as it fares under these rules."""
+    """If set, report only the inputs after the epoch, and which of them these rules exclude."""
 
 
 class Consult(Control, frozen=True, kw_only=True, tag="consult"):
-    """An operator lists effects, questions or turns, or decides about one of them. Answered by `Consulted`. Not one of `ToParticipant`."""
+    """An operator's query or decision on steps, questions or turns.
+
+    Answered by `Consulted`. Not in `ToParticipant`.
+    """
 
     session: int
     request: int
@@ -642,7 +659,7 @@ class Consult(Control, frozen=True, kw_only=True, tag="consult"):
 
 
 class StartEpoch(Control, frozen=True, kw_only=True, tag="start-epoch"):
-    """Start order. Idempotent."""
+    """Start an epoch. Idempotent."""
 
     term: int
     session: int
@@ -658,7 +675,8 @@ class StartEpoch(Control, frozen=True, kw_only=True, tag="start-epoch"):
     history: bool = False
     """As in `Registered`."""
     defer_markers: bool = False
-    """Idle channels need no marker, because this leader will send `AwaitMarkers` (`protocol.snapshot.idle_channels`)."""
+    """Idle channels need no marker, because this leader will send `AwaitMarkers`
+    (`protocol.snapshot.idle_channels`)."""
 
 
 class AwaitMarkers(Control, frozen=True, kw_only=True, tag="await-markers"):
@@ -682,7 +700,7 @@ class AbortEpoch(Control, frozen=True, kw_only=True, tag="abort-epoch"):
 
 
 class EpochSealed(Control, frozen=True, kw_only=True, tag="epoch-sealed"):
-    """The epoch is sealed with this report, and about to commit. It is aborted only if its manifest cannot be made any more."""
+    """The epoch is sealed and about to commit. It can now abort only if its manifest cannot be rebuilt."""
 
     term: int
     session: int
@@ -701,7 +719,7 @@ class EpochCommitted(Control, frozen=True, kw_only=True, tag="epoch-committed"):
     kept: tuple[int, ...] = ()
     """Epochs that are savepoints, sorted. Input that a restore of them needs is kept as long as there is room."""
     horizon: int | None = None
-    """All kept epochs come from this one, so nothing before its cut can happen again. None: retention is off."""
+    """All retained epochs descend from this one, so nothing before its cut can be replayed. None: retention is off."""
 
 
 class ReportRefused(Control, frozen=True, kw_only=True, tag="report-refused"):
@@ -772,7 +790,7 @@ ToParticipant: TypeAlias = (
 )
 
 FromParticipant: TypeAlias = ToCoordinator | Ingested | Inspected | Consulted | CallsAnswered | AskRevoked
-"""All that a participant says on its connection."""
+"""Every message that a participant sends."""
 FromLeader: TypeAlias = ToParticipant | StandIn | AskRule | OutputsCleared | GapsChanged | CatalogsChanged
 """What the leader's machine sends. A participant's machine gets only `ToParticipant`."""
 FromCoordinator: TypeAlias = FromLeader | Ingest | Inspect | Consult | Revoked | Coordinators
@@ -780,7 +798,7 @@ FromCoordinator: TypeAlias = FromLeader | Ingest | Inspect | Consult | Revoked |
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder: Callable[[object], msgspec.msgpack.Decoder[Any]] = cache(msgspec.msgpack.Decoder)
-"""Each takes a millisecond to make, and a process needs one or two of the four."""
+"""Decoders are built lazily: each takes a millisecond, and a process needs only one or two of the four."""
 
 
 def encode_control(message: FromParticipant | FromCoordinator) -> bytes:
@@ -838,4 +856,4 @@ def _decode(kinds: object, data: bytes) -> Any:  # noqa: ANN401 - one of these k
 
 def _check_size(data: bytes) -> None:
     if len(data) > CONTROL_BYTES_MAX:
-        raise MalformedFrame(f"control message of {len(data)} bytes; at most {CONTROL_BYTES_MAX} are taken")
+        raise MalformedFrame(f"control message of {len(data)} bytes; the limit is {CONTROL_BYTES_MAX}")

@@ -1,8 +1,8 @@
-"""What operators ask of participants: to list their effects, questions and turns, and to decide about one. And pages of long answers.
+"""Operator requests to participants (listing and resolving steps, questions and turns), and response pagination.
 
-A request is one of `ConsultRequest`, carried by `protocol.control.messages.Consult` to one participant. Its answer is a JSON document
-of bounded size, as the API hands it on. Rows of effects and questions come newest first; the place of a row among all rows of
-all participants is its *cursor*, so pages of several participants can be put together without losing one.
+A `ConsultRequest` reaches one participant inside `protocol.control.messages.Consult`. The response is a size-bounded
+JSON document that the API forwards. Steps and questions are listed newest first. Each row has a *cursor*, its position
+in a cluster-wide order, so pages from several participants can be merged without losing rows.
 """
 
 # No postponed annotations here: msgspec would compile each of them at every start.
@@ -20,13 +20,13 @@ DID_NOT_HAPPEN: Final = "did-not-happen"
 TAKE_RECORDED: Final = "take-recorded"
 
 UNDER_WAY: Final = "under-way"
-"""A step that is being done now."""
+"""A step that is running."""
 IN_DOUBT: Final = "in-doubt"
-"""A step that was begun. Nobody knows whether it was done."""
+"""A step that was started and whose outcome is unknown."""
 DIVERGED: Final = "diverged"
-"""A step that was done. Its turn runs again, and now wants something else at the same place."""
+"""A completed step whose turn, on replay, requests something different at the same position."""
 CLAIMED: Final = "claimed"
-"""A step that another participant has begun. The one that answers cannot tell more."""
+"""A step started by another participant. The responding participant knows nothing more."""
 RETRYING: Final = "retrying"
 """An interrupted step that its turn will repeat or resolve without a person."""
 OPEN: Final = "open"
@@ -38,18 +38,18 @@ class ListEffects(msgspec.Struct, frozen=True, kw_only=True, tag="list-effects")
     """Steps of the effect ledger, newest first."""
 
     in_doubt: bool = False
-    """Only what waits for somebody's decision."""
+    """List only steps that await an operator's decision."""
     agent: str = ""
-    """"": of all agents."""
+    """Filter by agent; empty for all."""
     token: str = ""
-    """Only this one, whatever it is; "": all."""
+    """Return only the step with this id, in any state; empty for all."""
     before: str = ""
     """Cursor: only older ones."""
     limit: int = 100
 
 
 class SettleEffect(msgspec.Struct, frozen=True, kw_only=True, tag="settle-effect"):
-    """What became of a step."""
+    """An operator's decision on the outcome of a step."""
 
     token: str
     how: str
@@ -65,13 +65,13 @@ class ListQuestions(msgspec.Struct, frozen=True, kw_only=True, tag="list-questio
 
     agent: str = ""
     token: str = ""
-    """Only this one, open or not; "": all."""
+    """Return only the question with this id, open or not; empty for all."""
     before: str = ""
     limit: int = 100
 
 
 class AnswerQuestion(msgspec.Struct, frozen=True, kw_only=True, tag="answer-question"):
-    """Somebody's answer."""
+    """Answer an open question."""
 
     token: str
     answer: bytes
@@ -90,7 +90,10 @@ class ReadHistory(msgspec.Struct, frozen=True, kw_only=True, tag="read-history")
 
 
 class ReadRecords(msgspec.Struct, frozen=True, kw_only=True, tag="read-records"):
-    """Records of the history that the store lacks: an agent's newest, or an origin's oldest. With neither, only their edges."""
+    """Read history records that are not in the store yet.
+
+    Returns an agent's newest records or an origin's oldest. With neither, returns only message counts between kinds.
+    """
 
     agent: str = ""
     origin: str = ""
@@ -98,7 +101,7 @@ class ReadRecords(msgspec.Struct, frozen=True, kw_only=True, tag="read-records")
     """As in `ReadHistory`."""
     limit: int = 2_000
     tasks: bool = False
-    """In their place: all of them, and the messages that are not handled yet."""
+    """Instead, return all such records and the unhandled messages."""
 
 
 class ListLetters(msgspec.Struct, frozen=True, kw_only=True, tag="list-letters"):
@@ -139,7 +142,7 @@ class SaveOutsideEdits(msgspec.Struct, frozen=True, kw_only=True, tag="save-outs
 
 
 AGENTS_LISTED: Final = 100
-"""In one page, unless another number is asked for."""
+"""Default page size."""
 
 
 class ListAgents(msgspec.Struct, frozen=True, kw_only=True, tag="list-agents"):
@@ -150,15 +153,15 @@ class ListAgents(msgspec.Struct, frozen=True, kw_only=True, tag="list-agents"):
     after: str = ""
     limit: int = AGENTS_LISTED
     declared: bool = False
-    """In their place: the declared agents that are in a turn."""
+    """Instead, list the declared agents that are in a turn."""
     busy: bool = False
-    """In their place: all agents that are in a turn, declared or not."""
+    """Instead, list all agents that are in a turn, declared or not."""
     search: str = ""
     """A part of the id, in lower case."""
     only: str = ""
     """The whole id."""
     timers: bool = False
-    """In their place: the timers of all agents, the next one first."""
+    """Instead, list the timers of all agents, the next one first."""
 
     def wants(self, agent: str, *, asleep: bool) -> bool:
         """Whether an agent belongs into this page or a later one."""
@@ -182,7 +185,7 @@ class ReadAgent(msgspec.Struct, frozen=True, kw_only=True, tag="read-agent"):
 
 
 class ReadReply(msgspec.Struct, frozen=True, kw_only=True, tag="read-reply"):
-    """How a call from outside stands."""
+    """Request the status of an external call."""
 
     agent: str = ""
     message: bytes = b""
@@ -190,15 +193,15 @@ class ReadReply(msgspec.Struct, frozen=True, kw_only=True, tag="read-reply"):
     raw: bool = False
     """The reply is wanted with its type, not as JSON."""
     called: str = ""
-    """The call's token, if the caller has told it; for people."""
+    """The call's idempotency key, if the caller supplied it. For display."""
     token: str = ""
-    """In place of all that: which agent has the call with this token?"""
+    """If set, ignore the other fields and find the agent that has the call with this idempotency key."""
     once: bool = False
     """The call has no token, so its reply need not be kept when it has arrived."""
 
 
 class Listener(msgspec.Struct, frozen=True, array_like=True):
-    """Somebody who wants the next events of the stream of a call from outside."""
+    """A subscriber to the event stream of an external call."""
 
     agent: str
     message: bytes
@@ -207,11 +210,11 @@ class Listener(msgspec.Struct, frozen=True, array_like=True):
     raw: bool
     """Items are wanted with their types, not as JSON."""
     waits: bool
-    """False: it wants an answer now, also an empty one."""
+    """If false, respond immediately, even with no events."""
 
 
 class ReadStreams(msgspec.Struct, frozen=True, kw_only=True, tag="read-streams"):
-    """News of streams. The answer is a JSON array of pairs: the index of a listener, and its events."""
+    """Poll for stream events. The response is a JSON array of (listener index, events) pairs."""
 
     listeners: tuple[Listener, ...]
     wait_ms: int
@@ -236,7 +239,7 @@ ConsultRequest: TypeAlias = (
 
 
 class Cursor(NamedTuple):
-    """The place of a row among all rows. Later ones compare greater."""
+    """A row's position in the cluster-wide order. Later rows compare greater."""
 
     at: int
     """Wall clock, nanoseconds."""
@@ -247,7 +250,7 @@ class Cursor(NamedTuple):
 
 
 def cursor_of(text: object) -> Cursor | None:
-    """A cursor from its text; None: it is none."""
+    """Parse a cursor. Returns None if it is invalid."""
     at, dash, token = text.partition("-") if isinstance(text, str) else ("", "", "")
     if not dash or not (at.isascii() and at.isdigit() and len(at) <= 19) or not (0 < len(token) <= 64):
         return None
@@ -268,10 +271,10 @@ def page_of(rows: Iterable[dict[str, Any]], limit: int) -> Page:
     """
     kept: list[dict[str, Any]] = []
     size = 0
-    most = max(1, min(limit, CONSULT_ROWS_MAX))
+    max_rows = max(1, min(limit, CONSULT_ROWS_MAX))
     for row in rows:
         bounded, length = _bounded(row)
-        if kept and (len(kept) >= most or size + length > CONSULT_BYTES_MAX - 4096):
+        if kept and (len(kept) >= max_rows or size + length > CONSULT_BYTES_MAX - 4096):
             return Page(kept, more=True)
         kept.append(bounded)
         size += length
@@ -282,14 +285,14 @@ def _bounded(row: dict[str, Any]) -> tuple[dict[str, Any], int]:
     length = _length(row)
     if length <= CONSULT_ROW_BYTES_MAX:
         return row, length
-    cut = dict(row)
-    for key in sorted(cut, key=lambda name: _length(cut[name]), reverse=True):
+    truncated = dict(row)
+    for key in sorted(truncated, key=lambda name: _length(truncated[name]), reverse=True):
         if length <= CONSULT_ROW_BYTES_MAX:
             break
-        was = _length(cut[key])
-        cut[key] = {"left_out_bytes": was}
-        length += _length(cut[key]) - was
-    return cut, length
+        old_length = _length(truncated[key])
+        truncated[key] = {"left_out_bytes": old_length}
+        length += _length(truncated[key]) - old_length
+    return truncated, length
 
 
 def _length(value: object) -> int:
@@ -299,11 +302,11 @@ def _length(value: object) -> int:
 def merged(pages: Sequence[Page], limit: int) -> Page:
     """The pages of several participants as one, newest first, each token once.
 
-    If a page has more rows to come, its participant may have rows that are older than its last one. So nothing older than that is
-    shown, and the next page begins there. Of several rows with the same token, the one that says most counts.
+    A participant with more rows to come may have rows older than its page's last. The merged page therefore stops
+    there, and the next page starts there. Among rows with the same id, the most informative wins.
     """
     floor: Cursor | None = None
-    found: dict[str, dict[str, Any]] = {}
+    by_token: dict[str, dict[str, Any]] = {}
     for page in pages:
         last: Cursor | None = None
         for row in page.rows:
@@ -311,26 +314,26 @@ def merged(pages: Sequence[Page], limit: int) -> Page:
             if cursor is None:
                 continue
             last = cursor
-            known = found.get(cursor.token)
+            known = by_token.get(cursor.token)
             if known is None or _rank(row) > _rank(known):
-                found[cursor.token] = row
+                by_token[cursor.token] = row
         if page.more and last is not None and (floor is None or last > floor):
             floor = last
-    placed = [(cursor, row) for row in found.values() if (cursor := cursor_of(row["cursor"])) is not None]
+    placed = [(cursor, row) for row in by_token.values() if (cursor := cursor_of(row["cursor"])) is not None]
     kept = sorted(
-        (each for each in placed if floor is None or each[0] >= floor), key=lambda each: each[0], reverse=True
+        (pair for pair in placed if floor is None or pair[0] >= floor), key=lambda pair: pair[0], reverse=True
     )
     rows = [row for _, row in kept]
-    most = max(1, min(limit, CONSULT_ROWS_MAX))
-    more = any(page.more for page in pages) or len(rows) > most or len(kept) < len(placed)
-    return Page(rows[:most], more=more)
+    max_rows = max(1, min(limit, CONSULT_ROWS_MAX))
+    more = any(page.more for page in pages) or len(rows) > max_rows or len(kept) < len(placed)
+    return Page(rows[:max_rows], more=more)
 
 
 def agents_page(pages: Sequence[Page], limit: int) -> dict[str, Any]:
-    """Pages of agents as one, in the form of the API. It ends where the first of them does that has more."""
+    """Merge pages of agents into an API response, stopping at the earliest end of an incomplete page."""
     last = min((page.rows[-1]["agent"] for page in pages if page.more), default=None)
-    found = (row for page in pages for row in page.rows if last is None or row["agent"] <= last)
-    rows = sorted(found, key=lambda row: (row["agent"], row["participant"]))
+    candidates = (row for page in pages for row in page.rows if last is None or row["agent"] <= last)
+    rows = sorted(candidates, key=lambda row: (row["agent"], row["participant"]))
     more = last is not None or len(rows) > limit
     return {"agents": rows[:limit], "more": more, "after": rows[:limit][-1]["agent"] if more else None}
 

@@ -1,4 +1,7 @@
-"""What participants and coordinators both say about users' rules."""
+"""Shared types for rules: user-defined invariants that are evaluated on committed epochs.
+
+A verdict is ``held`` (satisfied), ``broken`` (violated) or ``unknown``.
+"""
 
 from __future__ import annotations
 
@@ -17,14 +20,14 @@ UNKNOWN: Final = "unknown"
 
 
 class Clearance(msgspec.Struct, frozen=True, kw_only=True):
-    """How far outputs may leave, while a rule holds them back."""
+    """Which outputs may be released while a rule gates them."""
 
     through: int
-    """Outputs may leave that came before the cut of a committed epoch up to this one."""
+    """Outputs emitted before the cut of a committed epoch up to this one may be released."""
     judged: int
     """Epochs up to this one have all their verdicts."""
 
 
 def savepoint_of(rule: str) -> str:
-    """The name of the last epoch in which a rule has held before its newest breach."""
+    """Return the savepoint name for the last epoch that satisfied a rule before its latest violation."""
     return f"held-{rule}"

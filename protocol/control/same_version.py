@@ -13,5 +13,5 @@ WAY_OUT: Final = "end all processes of the cluster, install the same version of 
 
 
 def other_version(who: str, version: int, me: str) -> str:
-    """The sentence with which `me` refuses `who`."""
+    """Return the error message with which `me` rejects `who`."""
     return f"{who} speaks protocol version {version} and {me} speaks {PROTOCOL_VERSION}: {WAY_OUT}"

@@ -1,4 +1,4 @@
-"""Lists the timers that come next, in the form of the API. Of sleeping agents, only those with the earliest timers are read."""
+"""Lists upcoming timers for the API. Only the sleeping agents with the earliest timers are read from storage."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ if TYPE_CHECKING:
 def timer_row(at: int, agent: str, message: Envelope) -> dict[str, Any]:
     """A timer."""
     return {
-        "agent": agent,  # whose it is
-        "at_ms": at // 1_000_000,  # when it comes; in the past, if it waits for its agent
+        "agent": agent,  # the agent that owns the timer
+        "at_ms": at // 1_000_000,  # when it is due; in the past if it is waiting for its agent
         "set_by": _setter(message),  # class, on_start or handler; null if it is no schedule, or that is not known
         **shown_timer(message),
         **shown_message(message),
@@ -42,10 +42,10 @@ def _setter(message: Envelope) -> str | None:
 
 
 def timers_page(timers: Iterable[tuple[int, str, Envelope]], limit: int) -> Page:
-    """The first of these. Each has the time of day at which it is due, and its agent."""
+    """Return a page of the earliest timers, given as (wall-clock due time, agent, message)."""
     # The clock is read a little after a delay begins, and 9:00 must not be shown as 8:59:59.
     exact = ((_planned(at, message), agent, message) for at, agent, message in timers)
-    return page_of((timer_row(*each) for each in nsmallest(limit + 1, exact, key=itemgetter(0, 1))), limit)
+    return page_of((timer_row(*timer) for timer in nsmallest(limit + 1, exact, key=itemgetter(0, 1))), limit)
 
 
 def _planned(at: int, message: Envelope) -> int:
@@ -54,7 +54,7 @@ def _planned(at: int, message: Envelope) -> int:
 
 
 def merged_timers(pages: Iterable[Page], limit: int) -> dict[str, Any]:
-    """The pages of several participants as one. It ends where one of them has more."""
+    """Merge several participants' pages, stopping at the earliest end of an incomplete page."""
     pages = list(pages)
     end = min((page.rows[-1]["at_ms"] for page in pages if page.more), default=NEVER)
     rows = sorted((row for page in pages for row in page.rows if row["at_ms"] <= end), key=itemgetter("at_ms", "agent"))
@@ -62,8 +62,8 @@ def merged_timers(pages: Iterable[Page], limit: int) -> dict[str, Any]:
 
 
 def overdue(messages: Iterable[Envelope]) -> Iterator[tuple[int, Envelope]]:
-    """Those of a mailbox that a schedule or a moment has put there. They have no other time than the planned one."""
-    return ((0, each) for each in messages if each.timer is not None and each.timer.at)
+    """Yield the mailbox messages of fired wall-clock timers. Their due time is 0, so the planned time is shown."""
+    return ((0, message) for message in messages if message.timer is not None and message.timer.at)
 
 
 def first_filed(views: tuple[View, ...], wanted: Callable[[str], bool], count: int) -> list[AgentSnapshot]:
@@ -91,27 +91,35 @@ def timers_in(chunks: ChunkReader, record: AgentSnapshot) -> list[tuple[int, Env
     return decode_timers(chunks.join(record.timers, size_max=CONTENT_BYTES_MAX), f"timers of {record.id}")
 
 
-def stored_timers(store: ObjectStore, epoch: int, what: ListAgents) -> Page:
-    """Those of an epoch. Blocks."""
+def stored_timers(store: ObjectStore, epoch: int, request: ListAgents) -> Page:
+    """Return a page of the timers stored in an epoch. Blocks."""
     stored, chunks = StoredEpoch(store, read_outline(store, epoch), sleepers=False), ChunkReader(store)
-    return timers_page((each for name in stored.rows for each in _of_member(stored, name, chunks, what)), what.limit)
+    return timers_page(
+        (timer for name in stored.rows for timer in _of_member(stored, name, chunks, request)), request.limit
+    )
 
 
 def _of_member(
-    stored: StoredEpoch, name: str, chunks: ChunkReader, what: ListAgents
+    stored: StoredEpoch, name: str, chunks: ChunkReader, request: ListAgents
 ) -> Iterator[tuple[int, str, Envelope]]:
     row, part = stored.rows[name], stored.without_sleepers(name)
-    cut, newer = (row.left or stored.outline).started_at, {each.id for each in part.agents}
+    cut, newer = (row.left or stored.outline).started_at, {record.id for record in part.agents}
 
     def filed(agent: str) -> bool:
-        return what.wants(agent, asleep=True) and agent not in newer and (not row.left or row.holds(agent))
+        return request.wants(agent, asleep=True) and agent not in newer and (not row.left or row.holds(agent))
 
-    records = [each for each in stored.unfiled(name) if what.wants(each.id, asleep=True)]
-    for each in (each for each in records if each.mailbox_count):
-        mailbox = decode_mailbox(chunks.join(each.mailbox, size_max=CONTENT_BYTES_MAX), f"mailbox of {each.id}")
-        yield from ((at, each.id, message) for at, message in overdue(mailbox))
-    timed = [each for each in (*records, *first_filed(stored.views(name), filed, what.limit + 1)) if each.timers_count]
+    records = [record for record in stored.unfiled(name) if request.wants(record.id, asleep=True)]
+    for record in (record for record in records if record.mailbox_count):
+        mailbox = decode_mailbox(chunks.join(record.mailbox, size_max=CONTENT_BYTES_MAX), f"mailbox of {record.id}")
+        yield from ((at, record.id, message) for at, message in overdue(mailbox))
+    timed = [
+        record
+        for record in (*records, *first_filed(stored.views(name), filed, request.limit + 1))
+        if record.timers_count
+    ]
     # The oldest records do not say when their first timer is due.
-    count = what.limit + 1 + sum(each.timers_at is None for each in timed)
-    for each in nsmallest(count, timed, key=lambda each: each.next_timer - part.timers_age(each)):
-        yield from ((cut + left - part.timers_age(each), each.id, message) for left, message in timers_in(chunks, each))
+    count = request.limit + 1 + sum(record.timers_at is None for record in timed)
+    for record in nsmallest(count, timed, key=lambda record: record.next_timer - part.timers_age(record)):
+        yield from (
+            (cut + delay - part.timers_age(record), record.id, message) for delay, message in timers_in(chunks, record)
+        )

@@ -6,9 +6,9 @@ import msgspec
 
 
 class Triggers(msgspec.Struct, frozen=True, kw_only=True):
-    """Limits for what no epoch holds yet, at one participant. 0 turns a limit off."""
+    """Thresholds of work since the last epoch at which a participant requests a new one. 0 disables a threshold."""
 
     output_wait_ns: int = 0
     turns: int = 0
     bytes: int = 0
-    """Of the messages that its agents have received."""
+    """Total size of the messages that its agents have received."""

@@ -1,11 +1,11 @@
-"""How far a participant's folder was written. A folder that has less than the coordinators know of is lost, or an older copy.
+"""Durable high-water marks of a participant's folder, used to detect a lost folder or a stale copy.
 
-The coordinators know of two things. The ledger has each epoch that the participant has reported, and the participant
-notes the cut on its disk before it reports. And the leader remembers the newest heartbeat, which says how far the logs
-were durable. So an older copy is always noticed if an epoch was committed after it, and otherwise as far as the leader
-has heard.
+The coordinators have two sources. The ledger lists each epoch the participant reported, and the participant records the
+cut on disk before reporting. The leader also remembers the last heartbeat, which has the durable log positions. A stale
+copy is therefore always detected if an epoch committed after it was taken, and otherwise if the leader received a later
+heartbeat.
 
-A process compares before it takes the folder over. So a folder of a later session has been dealt with, whatever it holds.
+A process makes this check before taking over the folder, so a folder from a later session has already been checked.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ class Written(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Number of the last record in the local effect ledger."""
 
     def plus(self, other: Written) -> Written:
-        """All that the two say of the later session."""
+        """Merge two sets of marks. The later session wins; within a session, take the maximum of each."""
         if self.session != other.session:
             return self if self.session > other.session else other
         return Written(

@@ -1,1 +1,1 @@
-"""Epochs as they lie in a store: documents, packs, keys, and what they hold. Formats, each with its version."""
+"""The versioned storage formats of epochs: documents, packs, keys and their contents."""

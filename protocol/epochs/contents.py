@@ -1,9 +1,9 @@
 """What chunks hold, decoded without the user's classes: values, keyed segments, mailboxes, timers, channel states.
 
-For verification and for showing an epoch to people. Only msgpack is ever decoded here, into plain Python values: nothing is
-imported, no extension becomes an object but a time with its zone, and cloudpickle is never loaded (T4).
+Used to verify and display epochs. Only msgpack is decoded, into plain Python values: nothing is imported, the only
+extension decoded is a zoned time, and cloudpickle is never loaded (T4).
 
-Everything raises `ObjectCorrupt` with the name that the caller gives, and nothing else, whatever the bytes.
+For any input, these functions raise only `ObjectCorrupt`, with the caller's `name`.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ def decode_segment(data: bytes, name: str) -> list[tuple[Any, Any]]:
 
 
 def decode_keys(data: bytes, name: str) -> list[Any]:
-    """Keys of a keyed field that have gone; none for no bytes."""
+    """Decode the removed keys of a keyed field. Empty data gives an empty list."""
     return _decode(_keys, data, name) if data else []
 
 
@@ -88,50 +88,50 @@ def _checked(envelope: Envelope, name: str) -> Envelope:
 
 
 def decode_mailbox(data: bytes, name: str) -> list[Envelope]:
-    """Messages in a mailbox, next to handle first; none for no bytes."""
+    """Decode a mailbox in handling order. Empty data gives an empty list."""
     if not data:
         return []
     return [decode_envelope(_unwrapped(raw, name), name) for raw in _decode(_raws, data, name)]
 
 
 def decode_timers(data: bytes, name: str) -> list[tuple[int, Envelope]]:
-    """Nanoseconds after the cut and the message that comes then; none for no bytes."""
+    """Decode timers as (nanoseconds after the cut, message). Empty data gives an empty list."""
     if not data:
         return []
     return [(left, decode_envelope(_unwrapped(raw, name), name)) for left, raw in _decode(_timers, data, name)]
 
 
 def decode_outputs(data: bytes, name: str) -> list[Output]:
-    """Outputs that had not left yet, in order; none for no bytes."""
+    """Decode undelivered outputs, in order. Empty data gives an empty list."""
     if not data:
         return []
-    found = _decode(_outputs, data, name)
-    for output in found:
+    outputs = _decode(_outputs, data, name)
+    for output in outputs:
         if len(output.id) != MESSAGE_ID_BYTES:
             raise ObjectCorrupt("get", name, f"an output id of {len(output.id)} bytes, not {MESSAGE_ID_BYTES}")
         try:
             agent_id(output.agent)
         except IllegalName as error:
             raise ObjectCorrupt("get", name, f"output {output.id.hex()}: {error}") from None
-    return found
+    return outputs
 
 
 def decode_journal(data: bytes, name: str) -> list[FinishedStep]:
-    """Finished steps of turns that were not over, in order of their ends; none for no bytes."""
+    """Decode the finished steps of open turns, in completion order. Empty data gives an empty list."""
     return _of_messages(_decode(_journal, data, name), name) if data else []
 
 
 def decode_questions(data: bytes, name: str) -> list[OpenQuestion]:
-    """Open questions of turns that were not over; none for no bytes."""
+    """Decode the unanswered questions of open turns. Empty data gives an empty list."""
     return _of_messages(_decode(_questions, data, name), name) if data else []
 
 
 def decode_letters(data: bytes, name: str) -> list[Letter]:
-    """Dead letters, oldest first; none for no bytes."""
-    found = _decode(_letters, data, name) if data else []
-    for letter in found:
+    """Decode dead letters, oldest first. Empty data gives an empty list."""
+    letters = _decode(_letters, data, name) if data else []
+    for letter in letters:
         _checked(letter.message, name)
-    return found
+    return letters
 
 
 def decode_replies(data: bytes, name: str) -> list[Answer]:
@@ -142,15 +142,18 @@ def decode_replies(data: bytes, name: str) -> list[Answer]:
 _Saved = TypeVar("_Saved", FinishedStep, OpenQuestion)
 
 
-def _of_messages(found: list[_Saved], name: str) -> list[_Saved]:
-    for each in found:
-        if len(each.message_id) != MESSAGE_ID_BYTES:
-            raise ObjectCorrupt("get", name, f"a message id of {len(each.message_id)} bytes, not {MESSAGE_ID_BYTES}")
-    return found
+def _of_messages(entries: list[_Saved], name: str) -> list[_Saved]:
+    for entry in entries:
+        if len(entry.message_id) != MESSAGE_ID_BYTES:
+            raise ObjectCorrupt("get", name, f"a message id of {len(entry.message_id)} bytes, not {MESSAGE_ID_BYTES}")
+    return entries
 
 
 def decode_tokens(data: bytes, name: str) -> list[tuple[bytes, bytes]]:
-    """Outside input that came with tokens: ids of its messages (older builds: hashes of the tokens), each with a digest of target and body."""
+    """Decode input deduplication entries: (message id, digest of target and body).
+
+    Older builds stored a hash of the idempotency key instead of the message id.
+    """
     return _decode(_tokens, data, name)
 
 
@@ -173,7 +176,7 @@ def _unwrapped(raw: msgspec.Raw, name: str) -> bytes | msgspec.Raw:
 
 
 def _decode_state(decoder: msgspec.msgpack.Decoder[_T], data: bytes, name: str) -> _T:
-    """A frozen record may be the key of a dict. Without its class it is a map, which Python cannot hash: so it becomes its pairs."""
+    """Decode state. A frozen record used as a dict key would decode to an unhashable map, so it becomes pairs."""
     try:
         return _decode(decoder, data, name)
     except ObjectCorrupt as error:
@@ -184,6 +187,7 @@ def _decode_state(decoder: msgspec.msgpack.Decoder[_T], data: bytes, name: str) 
 
 def _with_pairs(data: bytes, name: str, depth: int, *, in_key: bool) -> bytes:
     first = data[0]
+    # msgpack headers: 0x80-0x8F fixmap, 0x90-0x9F fixarray, 0xDC/0xDD array 16/32, 0xDE/0xDF map 16/32.
     if depth > NESTING_MAX or not (0x80 <= first <= 0x9F or 0xDC <= first <= 0xDF):
         return data
     is_map = first < 0x90 or first >= 0xDE
@@ -192,8 +196,8 @@ def _with_pairs(data: bytes, name: str, depth: int, *, in_key: bool) -> bytes:
     flat = b"\xdd" + (2 * count).to_bytes(4, "big") + data[start:] if is_map else data
     parts = [b"\xdd" + count.to_bytes(4, "big") if in_key else data[:start]]
     items = _decode(_raws, flat, name)
-    for at, item in enumerate(items):
-        is_key = is_map and at % 2 == 0
+    for index, item in enumerate(items):
+        is_key = is_map and index % 2 == 0
         parts += (
             b"\x92" if is_key and in_key else b"",
             _with_pairs(bytes(item), name, depth + 1, in_key=in_key or is_key),
@@ -206,6 +210,6 @@ def _decode(decoder: msgspec.msgpack.Decoder[_T], data: bytes | msgspec.Raw, nam
         return decoder.decode(data)
     except (msgspec.MsgspecError, UnicodeDecodeError, ValueError, OverflowError, TypeError) as error:
         # TypeError: an unhashable key of a map.
-        raise ObjectCorrupt("get", name, f"not what it must be: {printable(error)}") from None
+        raise ObjectCorrupt("get", name, f"invalid content: {printable(error)}") from None
     except RecursionError:
         raise ObjectCorrupt("get", name, f"nested far deeper than {NESTING_MAX} levels") from None

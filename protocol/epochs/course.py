@@ -1,4 +1,4 @@
-"""How a step or question came to its end. Only people read it: no turn goes by it."""
+"""Records how a step or question reached its outcome (its `Course`). For display only; turns never depend on it."""
 
 # No postponed annotations here: msgspec would compile each of them at every start.
 
@@ -15,7 +15,7 @@ GIVEN_UP: Final = "cancelled"
 ANSWERED: Final = "answered"
 EXPIRED: Final = "expired"
 PROGRAM: Final = "program"
-"""Who has decided, if a method of `Participant` was called."""
+"""The value of `Course.by` for decisions made through a `Participant` method."""
 _NOTE: Final = "course ["
 _ENDS: Final = frozenset({RAN, RESOLVED, SETTLED, ANSWERED, EXPIRED})
 
@@ -25,34 +25,34 @@ class Course(msgspec.Struct, array_like=True, gc=False, omit_defaults=True):
 
     how: str = ""
     incarnation: int = 0
-    """In which that happened."""
+    """The incarnation in which the outcome was reached."""
     runs: int = 0
     exact: bool = True
     by: str = ""
     decision: str = ""
     token: str = ""
-    """Of the step, while it has no end."""
+    """The step id, while the step has no outcome."""
     claim: bytes = b""
-    """The newest claim of which `runs` has all calls."""
+    """The newest claim whose executions are all counted in `runs`."""
 
     def __hash__(self) -> int:
-        """Dead letters can be hashed, with their steps. The course of a finished step changes no more."""
+        """Dead letters are hashed with their steps. This is safe because a finished step's course never changes."""
         return hash(msgspec.structs.astuple(self))
 
     def final(self) -> "Course":
-        """Without what is needed only to go on counting."""
+        """Return a copy without the fields that are only needed to keep counting runs."""
         return Course(self.how, self.incarnation, self.runs, self.exact, self.by, self.decision)
 
     def recorded(self) -> "Course":
-        """As a turn has it that takes this end from the record. `runs` are then those of the earlier turn."""
+        """Return the course for a turn that reuses the recorded outcome. `runs` refers to the earlier turn."""
         return Course(RECORDED, 0, self.runs, self.exact, self.by, self.decision)
 
     def seen_in(self, incarnation: int) -> "Course":
-        """As a turn of this incarnation has it."""
+        """Return the course as seen by a turn in this incarnation."""
         return self.recorded() if self.incarnation != incarnation and self.how in _ENDS else self
 
     def after(self, notes: str = "") -> str:
-        """The notes of an entry of the effect ledger, with this as their last line."""
+        """Append this course, as a last line, to the notes of an effect ledger entry."""
         note = f"course {msgspec.json.encode(self.final()).decode()}"
         return f"{notes}\n{note}" if notes else note
 
@@ -61,7 +61,7 @@ _decode: Final = msgspec.json.Decoder(Course).decode
 
 
 def course_in(notes: str) -> Course | None:
-    """What `Course.after` has added; None: nothing."""
+    """Parse the line appended by `Course.after`, if there is one."""
     last = notes.rpartition("\n")[2]
     try:
         return _decode(last[len(_NOTE) - 1 :]) if last.startswith(_NOTE) else None
@@ -70,5 +70,5 @@ def course_in(notes: str) -> Course | None:
 
 
 def without_course(notes: str) -> str:
-    """The other notes."""
+    """Return the notes without the course line."""
     return notes if course_in(notes) is None else notes.rpartition("\n")[0]

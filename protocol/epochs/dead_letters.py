@@ -9,7 +9,7 @@ from protocol.epochs.journal import FinishedStep
 
 
 class Letter(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A message that was put aside. It is known by the id of the message. Append-only: old readers skip the rest."""
+    """A message that could not be handled, identified by its message id. Fields may only be appended."""
 
     message: Envelope
     """Its target is the agent that keeps it, unless it could not be sent: then its source is."""
@@ -23,4 +23,4 @@ class Letter(msgspec.Struct, array_like=True, frozen=True, gc=False):
     steps: tuple[FinishedStep, ...] = ()
     """The journal with which a retry begins, so that finished steps are not done again."""
     traceback: str = ""
-    """Of its last attempt, for people."""
+    """Traceback of the last attempt, for display."""

@@ -1,10 +1,10 @@
-"""Digests, the Merkle root, and where an object of each kind lies in a store.
+"""Digests, the Merkle root, and the store key of each kind of object.
 
-A digest is written ``b3:`` and 64 lower-case hex digits (BLAKE3-256). A key is made from a digest only after its syntax is
-checked, so that a digest from a hostile object can never become a path (T7).
+A digest is written ``b3:`` and 64 lower-case hex digits (BLAKE3-256). A key is made from a digest only after its syntax
+is checked, so that a digest from a hostile object can never become a path (T7).
 
-Source of the tree: RFC 6962 section 2.1 (leaf prefix 0x00, node prefix 0x01, split at the largest power of two below n),
-with BLAKE3 in place of SHA-256.
+Source of the tree: RFC 6962 section 2.1 (leaf prefix 0x00, node prefix 0x01, split at the largest power of two below
+n), with BLAKE3 in place of SHA-256.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ PACKS_PREFIX: Final = "packs/"
 HISTORY_PREFIX: Final = "history/"
 EPOCH_MAX: Final = 2**63 - 1
 KEYS_REMEMBERED_MAX: Final = 4096
-"""Keys of packs and local snapshots, of each: the same few are asked for again and again while an epoch is made or read."""
+"""Size of each key cache. The same few keys are needed repeatedly while an epoch is written or read."""
 
 _EPOCH_KEY: Final = re.compile(r"epochs/([0-9]{20})\.json")
 
@@ -56,13 +56,13 @@ def check_digest(text: object) -> Digest:
 
 @lru_cache(KEYS_REMEMBERED_MAX)
 def snapshot_key(of: str) -> str:
-    """Key of the local-snapshot object with this digest. Raises `ObjectCorrupt` for what is no digest."""
+    """Key of the local-snapshot object with this digest. Raises `ObjectCorrupt` for an invalid digest."""
     return SNAPSHOTS_PREFIX + check_digest(of)[3:]
 
 
 @lru_cache(KEYS_REMEMBERED_MAX)
 def pack_key(of: str) -> str:
-    """Key of the pack with this digest. Raises `ObjectCorrupt` for what is no digest."""
+    """Key of the pack with this digest. Raises `ObjectCorrupt` for an invalid digest."""
     name = check_digest(of)[3:]
     return f"{PACKS_PREFIX}{name[:2]}/{name}"
 
@@ -71,7 +71,7 @@ def manifest_key(epoch: int) -> str:
     """Key of an epoch's manifest; sorts as the numbers do.
 
     Raises:
-        ObjectMissing: No epoch has this number, so nothing lies under its key.
+        ObjectMissing: The epoch number is out of range.
     """
     if not 0 < epoch <= EPOCH_MAX:
         raise ObjectMissing("get", EPOCHS_PREFIX, f"there is no epoch {epoch}: they are numbered from 1")
@@ -79,7 +79,7 @@ def manifest_key(epoch: int) -> str:
 
 
 def fence_key(incarnation: int) -> str:
-    """Key of the object that says: whatever is older than this incarnation is refused."""
+    """Key of the fence object that rejects all older incarnations."""
     return f"{FENCES_PREFIX}{incarnation:020d}.json"
 
 

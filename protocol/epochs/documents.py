@@ -6,8 +6,8 @@ Rules:
       later build may have written fields that this one does not know, and they count.
     * Unknown fields are ignored; an unknown `format` is `UnsupportedVersion`. Everything else that does not fit is
       `ObjectCorrupt`, which names the object and the place in it. Nothing else is raised, whatever the bytes.
-    * Only the form is checked here: types, ranges, names, order. `protocol.snapshot.cut` (P1) and `protocol.offline.verify` check
-      whether the numbers fit together.
+    * Only the form is checked here: types, ranges, names, order. `protocol.snapshot.cut` (P1) and
+      `protocol.offline.verify` check whether the numbers fit together.
 
 Threats: T4, T6, T7, T9.
 """
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 _T = TypeVar("_T", Manifest, LocalSnapshot)
 
 ENCRYPTED: Final = b"CLCTENC1"
-"""An object of `protocol.storage.encrypted` begins so."""
+"""Magic prefix of objects written by `protocol.storage.encrypted`."""
 
 
 class _Versioned(msgspec.Struct):
@@ -66,7 +66,7 @@ _snapshot: Final = msgspec.json.Decoder(LocalSnapshot)
 
 
 def canonical_json(value: object) -> bytes:
-    """The one spelling of a JSON value."""
+    """Encode a value as canonical JSON."""
     return _encoder.encode(value)
 
 
@@ -136,7 +136,7 @@ def agent_refs(agent: AgentSnapshot) -> Iterator[ChunkRef]:
 
 
 def loaded_refs(agent: AgentSnapshot) -> Iterator[ChunkRef]:
-    """Those that are read when it is loaded. Its files are fetched later."""
+    """Yield the chunks needed to load an agent. Its workspace files are fetched later."""
     for field in agent.fields:
         for segment in field.segments:
             yield from segment
@@ -170,13 +170,13 @@ def decode_manifest(data: bytes, *, expected: str | None = None, name: str = "ma
 
     Raises:
         ObjectCorrupt: Other digest, too large, not canonical, not this schema, out of order.
-        ObjectMissing: A tombstone lies in its place: the epoch was forsaken and has no manifest.
+        ObjectMissing: The object is a tombstone: the epoch was abandoned and has no manifest.
         UnsupportedVersion: Of a later format.
     """
     check_bytes(data, expected, name)
-    forsaken = decode_tombstone(data)
-    if forsaken is not None:
-        raise ObjectMissing("get", name, f"epoch {forsaken.epoch} was sealed and then aborted: it has no manifest")
+    tombstone = decode_tombstone(data)
+    if tombstone is not None:
+        raise ObjectMissing("get", name, f"epoch {tombstone.epoch} was sealed and then aborted: it has no manifest")
     manifest = _decode(_manifest, data, name, MANIFEST_BYTES_MAX, decode_outline)
     problem = _manifest_problem(manifest)
     if problem is None and not is_canonical(data):
@@ -271,13 +271,13 @@ def check_bytes(data: bytes, expected: str | None, name: str) -> None:
     """
     if expected is None:
         return
-    found = digest(data)
-    if found != expected and data.startswith(ENCRYPTED):
+    actual = digest(data)
+    if actual != expected and data.startswith(ENCRYPTED):
         raise StoreError(
             "get", name, "the store was encrypted while this process ran; start it again", errno_name="ENOKEY"
         )
-    if found != expected:
-        raise ObjectCorrupt("get", name, f"expected digest {expected}, found {found} over {len(data)} bytes")
+    if actual != expected:
+        raise ObjectCorrupt("get", name, f"expected digest {expected}, found {actual} over {len(data)} bytes")
 
 
 def _decode(
@@ -292,13 +292,13 @@ def _decode(
     try:
         document: _T | None = None
         if _SAYS_FORMAT in data:
-            # Most documents have this version and need one pass. Another version may not fit the schema: a second pass finds out why.
+            # Most documents have this version and need one pass. If the schema fails, a second pass reads the version.
             with suppress(msgspec.MsgspecError, UnicodeDecodeError, ValueError, OverflowError, RecursionError):
                 document = decoder.decode(data)
         version = _versioned.decode(data).format if document is None else document.format
         if version == LAYERED:
             if layered is None:
-                raise ObjectCorrupt("get", name, f"it is JSON, which none of format {LAYERED} is")
+                raise ObjectCorrupt("get", name, f"it is JSON, but format {LAYERED} is binary")
             return layered(data)
         if version != FORMAT_VERSION:
             raise UnsupportedVersion(f"{name} has format version {version}; this build reads versions 1 and {LAYERED}")
@@ -311,7 +311,10 @@ def _decode(
 
 def _snapshot_problem(snapshot: LocalSnapshot) -> str | None:
     me = snapshot.participant
-    targets, sources = [each.target for each in snapshot.outgoing], [each.source for each in snapshot.incoming]
+    targets, sources = (
+        [channel.target for channel in snapshot.outgoing],
+        [channel.source for channel in snapshot.incoming],
+    )
     return (
         _order_problem("agents", [agent.id for agent in snapshot.agents])
         or _order_problem("outgoing", targets)

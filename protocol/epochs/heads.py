@@ -1,4 +1,7 @@
-"""Decodes the heads of one epoch after another. A mesh has many channels and few of them move, so a row that was there before is kept."""
+"""A caching decoder for local snapshot heads (the part without agent records) of successive epochs.
+
+A mesh has many channels, and few change between epochs, so unchanged channel rows are reused.
+"""
 
 # No postponed annotations here: msgspec would compile each of them at every start.
 
@@ -26,7 +29,7 @@ _raw_rows: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
 
 class _Rows(Generic[_Row]):
-    """The newest rows of one direction, by participant."""
+    """Caches each participant's latest incoming or outgoing channel rows."""
 
     def __init__(self, kind: type[_Row]) -> None:
         self._decoder: msgspec.msgpack.Decoder[_Row] = msgspec.msgpack.Decoder(kind)
@@ -47,13 +50,13 @@ class _Rows(Generic[_Row]):
 
 
 class HeadDecoder:
-    """Gives and refuses what a plain decoder does. It holds the rows of one epoch. Threads may share it."""
+    """Behaves like a plain decoder, but caches one epoch's channel rows. Thread-safe."""
 
     def __init__(self) -> None:
         self._outgoing, self._incoming = _Rows(OutgoingCut), _Rows(IncomingCut)
 
     def decode(self, data: bytes) -> Head:
-        """Raises what msgspec raises."""
+        """Decode a head. msgspec errors propagate."""
         head = _raw_head(data)
         raw = head.snapshot
         fields = msgspec.structs.asdict(raw)

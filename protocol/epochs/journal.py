@@ -1,7 +1,7 @@
 """What a cut keeps of a running turn: its finished steps, and its questions without an answer.
 
-After a restore the turn runs again from its start. A finished step then gets its result from here or from the effect ledger. A
-question waits on, with the time that was left.
+After a restore, the turn is replayed from its start. A finished step gets its result from here or from the effect
+ledger. A question resumes waiting with its remaining time.
 """
 
 from __future__ import annotations
@@ -21,21 +21,21 @@ if TYPE_CHECKING:
 Position: TypeAlias = tuple[str, str, int, bytes]
 """Identifies a step or question within its turn: kind, name, ordinal, key."""
 TRAIL: Final = "trail"
-"""The kind of entries that are no steps: their results are pages of the turn's trail (`participant.agents.replay.history`)."""
+"""Entry kind whose result is a page of the turn's replay history (`participant.agents.replay.history`)."""
 CANCEL: Final = "cancel"
 """The kind of the entry which says that the message is cancelled (`participant.agents.hosting.cancelling`)."""
 ROUND: Final = "round of "
-"""The kind of a failed entry begins so once it is to be done anew (`participant.agents.failures.failed_steps`)."""
+"""Prefix added to a failed entry's kind when it is to run again (`participant.agents.failures.failed_steps`)."""
 USED: Final = "used "
 INCLUDES: Final = "with the steps in step "
 WROTE: Final = "wrote "
 REUSED: Final = "result of the undone step "
 ANSWERED_BY: Final = "answered by "
-"""How some of the notes begin that a step or question has in place of a reason once it is done, each on a line."""
+"""Prefixes of the notes that a successful step or question stores in `reason`, one per line."""
 
 
 class FinishedStep(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults=True):
-    """One step or question with its end, in the order in which they ended. Append-only: old readers skip the rest."""
+    """A step or question with its outcome. Journals are in completion order. Fields may only be appended."""
 
     message_id: bytes
     """Id of the message that the turn handles."""
@@ -53,18 +53,18 @@ class FinishedStep(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_
     intent: bytes
     """Digest of the declared arguments."""
     shown: str
-    """The declared arguments, for people."""
+    """The declared arguments, formatted for display."""
     key: bytes = msgspec.field(default_factory=bytes)  # with a factory it is always written, as the releases did
-    """That the author gave, encoded; empty: it is known by its ordinal."""
+    """The encoded user-supplied key; empty if the step is identified by its ordinal."""
     began: int = 0
     """Wall clock, nanoseconds, for the history; 0: none is kept."""
     ended: int = 0
     course: Course | None = None
-    """For the history, too."""
+    """How the outcome was reached, for the history."""
 
     @property
     def position(self) -> Position:
-        """In its turn."""
+        """The entry's identity within its turn."""
         return self.kind, self.name, self.ordinal, self.key
 
 
@@ -75,7 +75,7 @@ class OpenQuestion(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """Id of the message that the turn handles."""
     ordinal: int
     token: str
-    """What it is answered by."""
+    """The question id, used to answer it."""
     question: bytes
     """msgpack of the question."""
     left_ns: int
@@ -83,7 +83,7 @@ class OpenQuestion(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 def note_in(notes: str, beginning: str) -> str:
-    """The rest of the note that begins so; "": there is none."""
+    """Return the rest of the note with this prefix, or "" if there is none."""
     return next((line.removeprefix(beginning) for line in notes.split("\n") if line.startswith(beginning)), "")
 
 
@@ -93,7 +93,7 @@ def result_for_people(result: bytes) -> bytes:
 
 
 def for_history(steps: Iterable[FinishedStep]) -> tuple[FinishedStep, ...]:
-    """The steps of a committed turn for its log, where only people read their results. The effect ledger has them whole."""
+    """Omit large results from a committed turn's steps. The log only displays them; the effect ledger keeps them."""
     return tuple(
         step if step.kind == CALL else msgspec.structs.replace(step, result=result_for_people(step.result))
         for step in steps
@@ -103,7 +103,12 @@ def for_history(steps: Iterable[FinishedStep]) -> tuple[FinishedStep, ...]:
 def noted(entry: FinishedStep, **changes: object) -> FinishedStep:
     """The entry of a call with some fields of its note changed."""
     note = msgspec.structs.replace(decode_note(entry.result), **changes)
-    state = "failed" if note.error else "open" if note.answer is None else "done"
+    if note.error:
+        state = "failed"
+    elif note.answer is None:
+        state = "open"
+    else:
+        state = "done"
     return msgspec.structs.replace(entry, state=state, result=encode(note))
 
 

@@ -1,11 +1,13 @@
-"""The serializer ``json``: the values that msgpack holds, as text that people and other tools read.
+"""The ``json`` serializer: converts msgpack values to and from readable text.
 
 An agent works on msgpack either way. Only its chunks differ, so a class may change between the two without a migration.
 
-Each value is a line. A long list or map is several lines, each with some of its items, so that an epoch writes only those that changed.
+Each value is a line. A long list or map is several lines, each with some of its items, so that an epoch writes only
+those that changed.
 
-What JSON lacks is an object with one key: ``$bytes`` (base64), ``$float`` (nan, inf), ``$time`` (ISO 8601, UTC), ``$ext`` (code and
-base64), ``$pairs`` (a map whose keys are not text, or that looks like one of these), ``$msgpack`` (base64; it has records as keys).
+What JSON lacks is an object with one key: ``$bytes`` (base64), ``$float`` (nan, inf), ``$time`` (ISO 8601, UTC),
+``$ext`` (code and base64), ``$pairs`` (a map whose keys are not text, or that looks like one of these), ``$msgpack``
+(base64; it has records as keys).
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ _READERS: Final[dict[str, Callable[[Any], Any]]] = {
 
 
 def to_json(data: bytes) -> bytes:
-    """One msgpack value as a line of JSON. A line break also comes first, to part it from the binary bytes of its pack."""
+    """Convert a msgpack value to a JSON line. A leading newline separates it from the pack's binary data."""
     try:
         plain = msgspec.msgpack.decode(data)
     except (TypeError, msgspec.DecodeError):  # Python cannot hash one of its keys
@@ -44,7 +46,7 @@ def to_json(data: bytes) -> bytes:
 
 
 def from_json(text: bytes, name: str) -> bytes:
-    """The msgpack value again; no bytes for none.
+    """Convert `to_json` output back to msgpack. Empty input gives empty output.
 
     Raises:
         ObjectCorrupt: `to_json` did not write it.

@@ -5,8 +5,9 @@ Big endian::
     header   4s "CLSN" | u8 version | 3 zero bytes
     frames   each: u32 stored bytes | u32 bytes | one zstd frame
 
-The first frame is the `Head` in msgpack. Each other one is a msgpack map from agent to *steps*. They make the agent's *record*, which
-is its `AgentSnapshot` in msgpack, from its record in the layers below:
+The first frame is the `Head` in msgpack. Every other frame is a msgpack map from agent to a list of edits (`Step`,
+unrelated to a turn's steps). Applied to the agent's *record* in the older layers, they produce its new record, a
+msgpack `AgentSnapshot`:
 
 * bytes are the whole record. No bytes: the agent is gone;
 * an array is a *patch*. Its parts joined are the record: new bytes, or ``[start, end]`` of the record so far.
@@ -55,7 +56,7 @@ TOKENS: Final = ""
 SLEEPERS: Final = "/"
 NO_AGENTS: Final = frozenset((TOKENS, SLEEPERS))
 LAYERS_MAX: Final = 96
-"""Objects of one local snapshot. A writer merges them long before."""
+"""Maximum number of objects in a local snapshot. Writers compact well before this."""
 
 _HEADER: Final = MAGIC + bytes((LAYERED, 0, 0, 0))
 _FRAME: Final = struct.Struct(">II")
@@ -63,7 +64,7 @@ _FRAME_BYTES: Final = 64 * KIB
 """Compressed between two yields: 0.3 ms."""
 _PIECES_PER_STEP: Final = 1024
 _DIGESTS: Final = re.compile(rb"(b3:.{64}\xd9\x43b3:.{64})", re.DOTALL)
-"""Those of one `ChunkRef`. A patch is right wherever a record is cut, and small if it is cut here."""
+"""Matches the two digests of a `ChunkRef`. Any split gives a correct patch; splitting here gives a small one."""
 _COMPRESSION: Final[dict[int, int]] = {
     zstd.CompressionParameter.compression_level: 1,
     zstd.CompressionParameter.min_match: 7,  # shorter matches in hex digits are chance, and cost more than they save
@@ -89,12 +90,12 @@ _sleepers: Final = msgspec.msgpack.Decoder(FiledSleepers)
 
 
 def names_digest(agents: Iterable[str]) -> str:
-    """Stands for a set of agents."""
+    """Return an order-independent digest of agent ids."""
     return digest(msgspec.msgpack.encode(sorted(agents)))
 
 
 def placed_by_name(snapshot: LocalSnapshot, agents: Iterable[str]) -> tuple[str, ...]:
-    """Those of a snapshot's agents that ledger and manifest list."""
+    """Return the agents placed by name rather than by shard. The ledger and manifest list only these."""
     shards = snapshot.shards or ()
     return tuple(agent for agent in agents if agent not in NO_AGENTS and agent not in shards)
 
@@ -150,7 +151,7 @@ def step_bytes(step: Step) -> int:
 def make_patch(old: bytes, new: bytes) -> Generator[None, None, Patch]:
     """A patch that copies the references which both records have. Yields after each small step."""
     pieces = _DIGESTS.split(old)
-    places = dict(zip(pieces[1::2], list(accumulate(map(len, pieces)))[::2], strict=False))
+    offsets = dict(zip(pieces[1::2], list(accumulate(map(len, pieces)))[::2], strict=False))
     yield
     parts: list[bytes | tuple[int, int]] = []
     start = end = 0
@@ -160,8 +161,8 @@ def make_patch(old: bytes, new: bytes) -> Generator[None, None, Patch]:
         else:
             if end > start:
                 parts.append((start, end))
-            if piece in places:
-                start, end = places[piece], places[piece] + len(piece)
+            if piece in offsets:
+                start, end = offsets[piece], offsets[piece] + len(piece)
             else:
                 parts.append(piece)
                 start = end
@@ -170,7 +171,7 @@ def make_patch(old: bytes, new: bytes) -> Generator[None, None, Patch]:
     return (*parts, (start, end)) if end > start else tuple(parts)
 
 
-# --- reading: all raise `ObjectCorrupt` or `UnsupportedVersion`, with the object's key as `name` -----------------------
+# --- reading: all raise `ObjectCorrupt` or `UnsupportedVersion`, with the object's key as `name` ---
 
 
 def decode_head(data: bytes, name: str, decode: Callable[[bytes], Head] | None = None) -> Head:
@@ -182,34 +183,34 @@ def decode_head(data: bytes, name: str, decode: Callable[[bytes], Head] | None =
 
 
 def apply_layer(records: dict[str, bytes], data: bytes, name: str, undo: dict[str, bytes] | None = None) -> None:
-    """Change the records of the layers below into those of this object. `undo` gets those that it changes, as they were."""
+    """Apply this object's layer to `records` in place. `undo` receives the previous value of each changed record."""
     frames = _frames(data, name)
     next(frames, None)
-    room = SNAPSHOT_OBJECT_BYTES_MAX
+    remaining = SNAPSHOT_OBJECT_BYTES_MAX
     for frame in frames:
         for agent, steps in _decoded(_page.decode, frame, name).items():
             record = before = records.pop(agent, b"")
             if undo is not None:
                 undo.setdefault(agent, before)
             for step in steps:
-                record = step if isinstance(step, bytes) else _patched(record, step, room, name)
-            room -= len(record) - len(before)
+                record = step if isinstance(step, bytes) else _patched(record, step, remaining, name)
+            remaining -= len(record) - len(before)
             if record:
                 records[agent] = record
 
 
 def packs_in(data: bytes, name: str) -> Iterator[str]:
-    """Packs that an object's layer mentions, some of them often. No record is decoded for that."""
+    """Yield the packs that a layer references, possibly with duplicates, without decoding records."""
     for frame in _frames(data, name):
         yield from dict.fromkeys(pair[-67:].decode("latin-1") for pair in _DIGESTS.findall(frame))
 
 
 def decode_record(agent: str, record: bytes, name: str) -> AgentSnapshot:
-    """An agent's part."""
-    found = _decoded(_record.decode, record, name)
-    if found.id != agent:
-        raise ObjectCorrupt("get", name, f"the record of {printable(agent)} is of agent {found.id}")
-    return found
+    """Decode an agent's record and check its id."""
+    snapshot = _decoded(_record.decode, record, name)
+    if snapshot.id != agent:
+        raise ObjectCorrupt("get", name, f"the record of {printable(agent)} is of agent {snapshot.id}")
+    return snapshot
 
 
 def decode_token_refs(record: bytes, name: str) -> tuple[ChunkRef, ...]:
@@ -224,29 +225,29 @@ def decode_sleepers(record: bytes, name: str) -> FiledSleepers:
 
 def _patched(old: bytes, patch: Patch, size_max: int, name: str) -> bytes:
     copies = [part for part in patch if not isinstance(part, bytes)]
-    fits = all(start <= end <= len(old) for start, end in copies)
-    if not fits or sum(end - start for start, end in copies) > size_max:
+    in_bounds = all(start <= end <= len(old) for start, end in copies)
+    if not in_bounds or sum(end - start for start, end in copies) > size_max:
         raise ObjectCorrupt("get", name, "a patch does not fit the record below it")
     return b"".join([part if isinstance(part, bytes) else old[part[0] : part[1]] for part in patch])
 
 
 def _frames(data: bytes, name: str) -> Iterator[bytes]:
-    at, room = len(_HEADER), SNAPSHOT_OBJECT_BYTES_MAX
-    if data.startswith(MAGIC) and len(data) >= at and (version := data[len(MAGIC)]) > LAYERED:
+    offset, remaining = len(_HEADER), SNAPSHOT_OBJECT_BYTES_MAX
+    if data.startswith(MAGIC) and len(data) >= offset and (version := data[len(MAGIC)]) > LAYERED:
         raise UnsupportedVersion(f"{name} has format version {version}; this build reads versions 1 and {LAYERED}")
     if not data.startswith(_HEADER):
-        raise ObjectCorrupt("get", name, f"expected header {_HEADER!r}, found {data[:at]!r}")
-    while at < len(data):
+        raise ObjectCorrupt("get", name, f"expected header {_HEADER!r}, found {data[:offset]!r}")
+    while offset < len(data):
         decompressor = zstd.ZstdDecompressor()
         try:
-            stored, size = _FRAME.unpack_from(data, at)
-            at += _FRAME.size + stored
-            frame = decompressor.decompress(data[at - stored : at], min(size, room) + 1)
+            stored, size = _FRAME.unpack_from(data, offset)
+            offset += _FRAME.size + stored
+            frame = decompressor.decompress(data[offset - stored : offset], min(size, remaining) + 1)
         except (struct.error, zstd.ZstdError) as error:
             raise ObjectCorrupt("get", name, f"a frame cannot be read: {error}") from None
-        room -= size
-        if len(frame) != size or room < 0 or not decompressor.eof:
-            raise ObjectCorrupt("get", name, f"a frame does not unfold into its {size} bytes, or they are too many")
+        remaining -= size
+        if len(frame) != size or remaining < 0 or not decompressor.eof:
+            raise ObjectCorrupt("get", name, f"a frame is too large, or does not decompress to its {size} bytes")
         yield frame
 
 

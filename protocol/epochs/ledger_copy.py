@@ -1,7 +1,7 @@
-"""``ledger.json``: a copy of the coordinators' ledger in the store, from which `cleancut recover` makes a lost one anew.
+"""``ledger.json``: a copy of the coordinators' ledger in the store. `cleancut recover` rebuilds a lost one from it.
 
-It has what no manifest has: savepoints, the policy, rollbacks, and where agents have run. It may be a moment older than the
-ledger, and knows only some of the epochs.
+It has what no manifest has: savepoints, the policy, rollbacks, and where agents have run. It may be a moment older than
+the ledger, and knows only some of the epochs.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ COPY_FORMAT: Final = 1
 
 
 class Numbers(NamedTuple):
-    """The newest numbers that a ledger has given out. Each only grows, so the later of two ledgers compares greater."""
+    """The highest numbers a ledger has issued. All are monotonic, so the later of two ledgers compares greater."""
 
     incarnation: int
     session: int
@@ -31,14 +31,14 @@ class Numbers(NamedTuple):
 
 
 class LedgerCopy(msgspec.Struct, frozen=True, kw_only=True):
-    """The object."""
+    """The contents of ``ledger.json``."""
 
     format: int = COPY_FORMAT
     numbers: Numbers
     recovered_at: int = 0
-    """Wall clock, ns, at which `cleancut recover` made this ledger for the coordinators to begin with; 0: a leader wrote it."""
+    """Wall-clock time (ns) at which `cleancut recover` created this ledger; 0 if a leader wrote it."""
     ledger: str
-    """Its dump."""
+    """The serialized ledger."""
     signature: str = ""
 
 
@@ -75,18 +75,18 @@ class _State(msgspec.Struct):
 
 
 class _Dump(msgspec.Struct):
-    """What a host reads of a ledger. The coordinators' package has the whole."""
+    """The part of the ledger that hosts read. The coordinator package defines the full schema."""
 
     state: _State
 
 
 def read_revoked(store: ObjectStore, keys: ClusterKeys) -> dict[str, int]:
-    """Name -> the instant up to which its tokens are void. Raises as `read_copy`, and `ObjectMissing` without a copy."""
+    """Return token name -> revocation cutoff. Raises like `read_copy`, or `ObjectMissing` if there is no copy."""
     copy = read_copy(store, keys)
     if copy is None:
-        raise ObjectMissing("get", LEDGER_KEY, "the store has no whole copy of the ledger, which says what is revoked")
+        raise ObjectMissing("get", LEDGER_KEY, "the store has no intact copy of the ledger, which lists revoked tokens")
     listed = msgspec.json.decode(copy.ledger, type=_Dump).state.keys
-    return {name: each.void_through for name, each in listed.items() if each.void_through}
+    return {name: key.void_through for name, key in listed.items() if key.void_through}
 
 
 def signed_bytes(copy: LedgerCopy) -> bytes:

@@ -1,12 +1,13 @@
 """The local-snapshot object and the manifest: what an epoch is made of, on disk.
 
-These are their forms in memory. Format 1 stores them as they are, in canonical JSON (sorted keys, no spaces, UTF-8). Format 2 stores only
-what has changed (`protocol.epochs.layers`, `protocol.epochs.outlines`). `protocol.epochs.stored` reads both. The manifest is a function
-of ledger entries and local-snapshot objects alone: every leader makes the same bytes.
+These are their forms in memory. Format 1 stores them as they are, in canonical JSON (sorted keys, no spaces, UTF-8).
+Format 2 stores only what has changed (`protocol.epochs.layers`, `protocol.epochs.outlines`). `protocol.epochs.stored`
+reads both. The manifest is a function of ledger entries and local-snapshot objects alone: every leader makes the same
+bytes.
 
 Layout of the store; keys are relative to ``<root>/<cluster>/``::
 
-    format.json                 {"format": 1, "cluster": name, "identity": what a cluster that begins here gets as its own}
+    format.json                 {"format": 1, "cluster": name, "identity": identity for a new cluster}
     packs/<aa>/<hex>            pack id = BLAKE3 of the pack; aa = first two hex digits
     snapshots/<hex>             local-snapshot object, by digest of its bytes
     epochs/<20 digits>.json     manifest
@@ -26,7 +27,7 @@ from protocol.shards import Shards
 
 FORMAT_VERSION = 1
 LAYERED = 2
-"""The version of manifests and local snapshots in which an epoch costs what has changed."""
+"""The incremental format version, in which an epoch stores only what has changed."""
 
 _NAME = "[a-z0-9][a-z0-9._-]{0,62}"
 # `\Z`, not `$`, which would let a line break follow.
@@ -43,7 +44,7 @@ Shape: TypeAlias = Annotated[str, msgspec.Meta(pattern=r"\A(value|keyed|whole)\Z
 
 
 class ChunkRef(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """Where one chunk lies: digest of its uncompressed bytes, and the pack that holds it."""
+    """A reference to a chunk: the digest of its uncompressed bytes, and the pack that holds it."""
 
     digest: DigestText
     pack: DigestText
@@ -55,10 +56,10 @@ class ChunkRef(msgspec.Struct, frozen=True, gc=False, array_like=True):
 class FieldRef(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True):
     """One field of an agent's state (`value` or `keyed`), or the whole of an agent with capture() of its own.
 
-    The field's encoded bytes are its chunks' bytes: for ``value`` and ``whole`` all chunks joined are one encoded value;
-    for ``keyed`` each element of `segments` is a list of chunks that joined are one msgpack array ``[[key, value], ...]``.
-    Segments apply in order: a later entry takes the place of an earlier one with the same key; then the keys in `removed`
-    go. (A base and small overlays: an epoch writes only the entries that changed.)
+    The field's encoded bytes are its chunks' bytes: for ``value`` and ``whole`` all chunks joined are one encoded
+    value; for ``keyed`` each element of `segments` is a list of chunks that joined are one msgpack array ``[[key,
+    value], ...]``. Segments apply in order: a later entry takes the place of an earlier one with the same key; then the
+    keys in `removed` go. (A base and small overlays: an epoch writes only the entries that changed.)
     """
 
     name: Text
@@ -85,7 +86,7 @@ class StopCause(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Shelf(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """Some blobs of workspaces (`protocol.epochs.shelves`)."""
+    """A group of chunks that hold workspace blobs, with their index (`protocol.epochs.shelves`)."""
 
     index: ChunkRef
     chunks: tuple[ChunkRef, ...]
@@ -105,7 +106,7 @@ class Replaced(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """Nanoseconds since 1970."""
     why: Text
     epoch: Count = 0
-    """The newest at that time. The tree is kept for as long as an epoch that old is."""
+    """The newest epoch at that time. The tree is retained as long as an epoch that old is."""
 
 
 class FileChange(msgspec.Struct, frozen=True, gc=False, array_like=True):
@@ -116,12 +117,14 @@ class FileChange(msgspec.Struct, frozen=True, gc=False, array_like=True):
     before: DigestText
     after: DigestText
     place: bytes
-    """Digest of the turn's id and the position of the step, or of the wait during which people wrote. Empty: before the turn."""
+    """Digest of the turn id and the position of the step, or of the wait during which users edited files. Empty for a
+    change before the turn.
+    """
     since: Count = 0
     """The highest `number` when the step was called."""
     token: Text = ""
     beside: tuple[bytes, ...] = ()
-    """The places of other steps that ran when this one got its result."""
+    """The `place` of each other step that was running when this one got its result."""
     turn: bytes = b""
     """The id of the running or the last turn."""
     number: Count = 0
@@ -135,7 +138,8 @@ class FileChange(msgspec.Struct, frozen=True, gc=False, array_like=True):
     incarnation: Count = 0
     """The incarnation in which it was recorded."""
     origin: Count = 0
-    """If a shared folder began empty: the number at which it did. It lacks what other agents have saved before."""
+    """For a shared folder that started empty: the change number at that time. Other agents' earlier saves are absent.
+    """
 
 
 class EditedPath(msgspec.Struct, frozen=True, gc=False, array_like=True):
@@ -151,11 +155,11 @@ class Files(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=T
     """The workspaces of an agent."""
 
     trees: dict[Text, DigestText] = {}
-    """By field, as its value says."""
+    """Field name -> the tree that the field's value references."""
     edited: dict[Text, DigestText] = {}
     """The same with the outside edits that were saved since, where there are any."""
     kept: tuple[DigestText, ...] = ()
-    """All trees that are whole on the shelves, sorted."""
+    """All trees that are stored completely in `shelves`, sorted."""
     shelves: tuple[Shelf, ...] = ()
     changes: tuple[FileChange, ...] = ()
     """The journals since the checkpoints of `trees`, and the entries of messages that have not committed."""
@@ -164,7 +168,7 @@ class Files(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=T
     edits: tuple[EditedPath, ...] = ()
     """For a restore on a worker that lacks the journal between the two epochs."""
     behind: bool = False
-    """Never stored: this is as the last epoch has it, and the rest is beside the log."""
+    """In memory only: this reflects the last epoch, and later changes are stored next to the log."""
 
 
 class AgentSnapshot(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True):
@@ -198,8 +202,8 @@ class AgentSnapshot(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_de
     replies: tuple[ChunkRef, ...] = ()
     """Its answers to calls from outside (`protocol.calls.Answer`), oldest first. Each chunk is a msgpack array."""
     outputs: tuple[ChunkRef, ...] = ()
-    """Chunks that joined are one msgpack array of encoded `Output`s (`protocol.outputs.output`), in order of emission: emitted
-    before the cut, and not known by then to have reached their sink."""
+    """Chunks that joined are one msgpack array of encoded `Output`s (`protocol.outputs.output`), in order of emission:
+    emitted before the cut, and not known by then to have reached their sink."""
     outputs_count: Count = 0
     journal: tuple[ChunkRef, ...] = ()
     """msgpack array of encoded `FinishedStep`s (`protocol.epochs.journal`): of turns that were not over."""
@@ -208,15 +212,16 @@ class AgentSnapshot(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_de
     """msgpack array of encoded `OpenQuestion`s: of turns that were not over."""
     questions_count: Count = 0
     was: MaybeAgentName = ""
-    """Its first name, if a restore has given it another one. The positions of its steps and messages are derived from it. "": it has
-    only had one."""
+    """The original name, if a restore renamed the agent; otherwise empty. Step and message positions derive from it."""
     ledgers: tuple[LedgerName, ...] = ()
-    """Other effect ledgers than `LocalSnapshot.ledger` that may hold steps of this agent: those of its former hosts and of lost disks
-    (`participant.effects.reach`). Sorted."""
+    """Other effect ledgers than `LocalSnapshot.ledger` that may hold steps of this agent: those of its former hosts and
+    of lost disks (`participant.effects.reach`). Sorted."""
     past: Count = 0
-    """Digest of the messages that have led to its state (`participant.agents.replay.history.past_after`); 0: its handlers make no steps."""
+    """History digest of the messages that led to this state (`participant.agents.replay.history.past_after`); 0 if the
+    agent's handlers run no steps.
+    """
     waits: SleepingTurn | None = None
-    """Its turn was put away, and need not run before its wait ends. The first chunk of `mailbox` is then the array's header."""
+    """A suspended turn that need not run until its wait ends. The first chunk of `mailbox` is then the array header."""
     files: Files | None = None
 
 
@@ -243,7 +248,7 @@ class FiledSleepers(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     files: tuple[SleeperFileRef, ...]
     """The oldest first."""
     purge_at: Count = 0
-    """After this epoch all become one, so that the names of agents that are gone leave the store; 0: there are none."""
+    """After this epoch the files are merged, to purge the names of deleted agents; 0 if there are none."""
 
 
 class OutgoingCut(msgspec.Struct, frozen=True, kw_only=True):
@@ -255,9 +260,9 @@ class OutgoingCut(msgspec.Struct, frozen=True, kw_only=True):
     digest: DigestText
     """Running digest over the encoded items 1..sent of this channel."""
     ended: bool = False
-    """The channel had ended in order before the cut."""
+    """The channel had ended gracefully before the cut."""
     last: Count | msgspec.UnsetType = msgspec.UNSET
-    """The items behind this one, up to `sent`, are markers. Unset in format 1."""
+    """The items after this one, up to `sent`, are markers. Unset in format 1."""
 
 
 class IncomingCut(msgspec.Struct, frozen=True, kw_only=True):
@@ -278,9 +283,11 @@ class IncomingCut(msgspec.Struct, frozen=True, kw_only=True):
     chunks: tuple[ChunkRef, ...] = ()
     """Chunks that joined are the recorded items' encoded bytes, in order (protocol.channels.items)."""
     base: Number | msgspec.UnsetType = msgspec.UNSET
-    """The stream was resumed behind this item (`protocol.channels.resumption`), so both digests cover what follows it. Unset: all."""
+    """The stream resumed after this item (`protocol.channels.resumption`), so both digests cover only later items. If
+    unset, they cover all items.
+    """
     last: Count | msgspec.UnsetType = msgspec.UNSET
-    """The items behind this one, up to `closed_at`, are markers. Unset in format 1."""
+    """The items after this one, up to `closed_at`, are markers. Unset in format 1."""
 
 
 class LocalSnapshot(msgspec.Struct, frozen=True, kw_only=True):
@@ -304,21 +311,22 @@ class LocalSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     """Sorted by source."""
     state_bytes: Count = 0
     input_position: Number | msgspec.UnsetType = msgspec.UNSET
-    """Position in the participant's input log: agents had been given all input up to it before the cut, and none behind it. Unset: they
-    had been given none."""
+    """Input log position of the last input delivered to agents before the cut. Unset if none was delivered."""
     input_tokens: tuple[ChunkRef, ...] | msgspec.UnsetType = msgspec.UNSET
-    """Outside input with tokens that the agents here had been given at the cut, whichever participant took it. Each chunk is one msgpack
-    array of ``[message id, digest of target and body]``: the newest inputs, oldest first. The next host of these agents does not deliver
-    them again. Older builds stored hashes of all tokens that were taken here. Unset: none."""
+    """Deduplication entries for inputs with idempotency keys that these agents had received at the cut, via any
+    participant. Each chunk is a msgpack array of ``[message id, digest of target and body]``: the most recent inputs,
+    oldest first. The agents' next host does not redeliver them. Older builds stored hashes of all keys accepted here.
+    Unset if there are none.
+    """
     ledger: LedgerName | msgspec.UnsetType = msgspec.UNSET
-    """The effect ledger of this participant (`participant.effects.reach`). It has the steps that the agents did here, also those after
-    the cut. Unset: it is not known which ledger it was."""
+    """The effect ledger of this participant (`participant.effects.reach`). It has the steps that the agents did here,
+    also those after the cut. Unset: it is not known which ledger it was."""
     shards: Shards | msgspec.UnsetType = msgspec.UNSET
     """The shards that the participant had. Their agents are among `agents`, or in `sleepers`."""
     sleepers: FiledSleepers | msgspec.UnsetType = msgspec.UNSET
     """Further agents, which sleep. A reader that wants all of them in `agents` uses `sleeper_files.with_sleepers`."""
     shard_notes: dict[LedgerName, Shards] | msgspec.UnsetType = msgspec.UNSET
-    """What agents must know that begin in these shards (`participant.agents.persistence.shard_notes`)."""
+    """Metadata inherited by new agents in these shards (`participant.agents.persistence.shard_notes`)."""
     build: Text = ""
     clock: int | msgspec.UnsetType = msgspec.UNSET
     """The participant's monotonic clock at the cut, ns. Unset: no agent has `timers_at`."""
@@ -326,12 +334,12 @@ class LocalSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     """`Manifest.started_at` of `epoch`, where `clock` is set."""
 
     def timers_age(self, agent: AgentSnapshot) -> int:
-        """Nanoseconds to subtract from the times in the chunks of an agent's timers and questions, to have those at the cut."""
+        """Return the nanoseconds to subtract from stored timer and question times to make them relative to the cut."""
         return 0 if agent.timers_at is None else (self.clock or 0) - agent.timers_at
 
 
 class LeftAt(msgspec.Struct, frozen=True, kw_only=True):
-    """The last epoch of a participant that has left in order."""
+    """The last epoch of a participant that shut down gracefully."""
 
     epoch: Number
     started_at: Count
@@ -346,9 +354,10 @@ class ManifestMember(msgspec.Struct, frozen=True, kw_only=True):
     snapshot: DigestText
     """Digest of its `LocalSnapshot` object."""
     agents: tuple[AgentName, ...]
-    """Placement."""
+    """The agents placed here by name."""
     left: LeftAt | msgspec.UnsetType = msgspec.UNSET
-    """Set for suspended agents. The snapshot is of that earlier epoch. It counts only for `agents` and `shards`, and its channels are gone."""
+    """Set for suspended agents. The snapshot is of that earlier epoch. It counts only for `agents` and `shards`, and
+    its channels are gone."""
     shards: Shards | msgspec.UnsetType = msgspec.UNSET
     """Placement of agents on demand. Only the local snapshot names them."""
 
@@ -378,7 +387,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     incarnation: Number
     topology: Number
     started_at: Count
-    """Wall clock of the leader that started it, ns since 1970: for people, and to tell the age of a repeated snapshot."""
+    """The leader's wall clock at the start, in ns since 1970. For display, and to compute a reused snapshot's age."""
     policy: Text = ""
     """Why it was started: ``periodic``, ``manual``, ``requested: ...``."""
     previous: MaybeDigest = ""
@@ -396,7 +405,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     identity: Text | msgspec.UnsetType = msgspec.UNSET
     """The cluster's identity, from which ids and tokens in the epoch are derived. Unset: it is the cluster's name."""
     parts: Name | msgspec.UnsetType = msgspec.UNSET
-    """Set only in an outline (`protocol.epochs.outlines`): a short digest over its local snapshots. It tells a damaged manifest from
-    that of another cluster."""
+    """Set only in an outline (`protocol.epochs.outlines`): a short digest over its local snapshots. It tells a damaged
+    manifest from that of another cluster."""
     table: DigestText | msgspec.UnsetType = msgspec.UNSET
     """The member table, if it is an object of its own."""

@@ -1,10 +1,11 @@
-"""A manifest of format 2 as it is stored: an *outline*, without what follows from the local snapshots.
+"""The stored form of a format 2 manifest: an *outline*, which omits what can be derived from the local snapshots.
 
 It has no channels, packs or Merkle root, and lists only suspended agents. `protocol.epochs.stored` fills in the rest.
 
-``members`` maps each participant to ``[session, snapshot]``; other fields of its row come third. If that map is long, it may be an object of
-its own beside the local snapshots, the *member table*, and ``members`` is its digest. Epochs with the same snapshots share it.
-A row whose only other field is its shards may have them third, as ranges: ``customer:0-511,700-700 teller:0-1023``.
+``members`` maps each participant to ``[session, snapshot]``; other fields of its row come third. If that map is long,
+it may be an object of its own beside the local snapshots, the *member table*, and ``members`` is its digest. Epochs
+with the same snapshots share it. A row whose only other field is its shards may have them third, as ranges:
+``customer:0-511,700-700 teller:0-1023``.
 """
 
 from __future__ import annotations
@@ -42,13 +43,13 @@ def parts_check(snapshots: Mapping[str, str]) -> str:
 
 
 def member_table(members: Iterable[ManifestMember]) -> bytes:
-    """The object; empty if the manifest itself has room."""
+    """Encode the member table. Returns empty bytes if it is small enough to inline in the manifest."""
     data = _encode(_rows(members))
     return data if len(data) > MEMBERS_BYTES_MAX else b""
 
 
 def sign_outline(manifest: Manifest, keys: ClusterKeys, *, inline: bool = False) -> bytes:
-    """The final bytes of a manifest. Its `member_table` must be durable before they are stored, unless that is `inline`."""
+    """Encode and sign a manifest. Unless `inline`, its `member_table` must be durable before the result is stored."""
     document = msgspec.to_builtins(msgspec.structs.replace(manifest, members=(), channels=(), packs=()))
     for name in ("channels", "packs", "merkle_root", "table", "ed25519"):
         document.pop(name, None)
@@ -64,7 +65,7 @@ def sign_outline(manifest: Manifest, keys: ClusterKeys, *, inline: bool = False)
 
 
 def decode_outline(data: bytes) -> Manifest:
-    """Raises what msgspec raises."""
+    """Decode a stored outline. msgspec errors propagate."""
     document = msgspec.json.decode(data, type=dict[str, Any])
     members = document.get("members")
     rest = {"members": (), "table": members} if isinstance(members, str) else {"members": decode_rows(members)}
@@ -84,13 +85,13 @@ def decode_rows(members: object) -> tuple[ManifestMember, ...]:
 def _rows(members: Iterable[ManifestMember]) -> dict[str, list[Any]]:
     rows = {}
     for member in members:
-        more = msgspec.to_builtins(member if member.left else msgspec.structs.replace(member, agents=()))
-        if not more["agents"]:
-            del more["agents"]
-        name, row = more.pop("participant"), [more.pop("session"), more.pop("snapshot")]
-        if member.shards and not member.shards.named and len(more) == 1:
-            more = min(_ranges(member.shards), more, key=lambda each: len(_encode(each)))
-        rows[name] = [*row, more] if more else row
+        extra = msgspec.to_builtins(member if member.left else msgspec.structs.replace(member, agents=()))
+        if not extra["agents"]:
+            del extra["agents"]
+        name, row = extra.pop("participant"), [extra.pop("session"), extra.pop("snapshot")]
+        if member.shards and not member.shards.named and len(extra) == 1:
+            extra = min(_ranges(member.shards), extra, key=lambda form: len(_encode(form)))
+        rows[name] = [*row, extra] if extra else row
     return rows
 
 
@@ -108,10 +109,10 @@ def _fields(more: dict[str, Any] | str) -> dict[str, Any]:
     for part in more.split(" "):
         kind, _, ranges = part.partition(":")
         mask = 0
-        for each in ranges.split(","):
-            found = re.fullmatch("([0-9]{1,4})-([0-9]{1,4})", each)
-            if found is None or not int(found[1]) <= int(found[2]) < SHARDS:
-                raise msgspec.ValidationError(f"{each[:20]!a} is no range of shards")
-            mask |= (2 << int(found[2])) - (1 << int(found[1]))
+        for span in ranges.split(","):
+            match = re.fullmatch("([0-9]{1,4})-([0-9]{1,4})", span)
+            if match is None or not int(match[1]) <= int(match[2]) < SHARDS:
+                raise msgspec.ValidationError(f"{span[:20]!a} is not a valid shard range")
+            mask |= (2 << int(match[2])) - (1 << int(match[1]))
         masks.append((kind, f"{mask:x}"))
     return {"shards": {"masks": masks}}

@@ -5,29 +5,29 @@ Format, version 1 (big endian)::
     header    4s "CLPK" | u8 version | u8 1 if repacked, else 0 | 2 zero bytes
     payloads  back to back, each compressed with zstd (method 1) or stored (method 0)
     salt      16 random bytes, only in an encrypted store
-    stamp     u64 epoch that wrote it (older builds: nothing); if repacked: 32s BLAKE3 of its id as text, header and payloads
+    stamp     u64 epoch that wrote it (older builds: nothing);
+              if repacked: 32s BLAKE3 of its id as text, header and payloads
     index     per chunk: 32s BLAKE3 of the uncompressed bytes | u64 offset | u32 stored bytes | u32 bytes | u8 method
     footer    32s BLAKE3 of header and index | u64 offset of the index | u32 chunks | u8 version | 4s "KPLC"
 
-The pack's id is the digest of all of it. A reader takes a small pack with one request. Of a large one it takes the end, which has
-footer and index, and then chunks by their range.
+The pack's id is the digest of all of it. A reader takes a small pack with one request. Of a large one it takes the end,
+which has footer and index, and then chunks by their range.
 
-The stamp gives equal chunks of different epochs different packs. So a key that the collector deletes is never needed again.
-A repacked pack lacks chunks that no epoch names, and keeps its id. `is_pack` checks both kinds.
+The stamp gives equal chunks of different epochs different packs. So a key that the collector deletes is never needed
+again. A repacked pack lacks chunks that no epoch names, and keeps its id. `is_pack` checks both kinds.
 
 Rules:
-    * Every size is checked against `limits` and against what the object can hold before memory is taken for it. A chunk
-      unfolds into exactly the size in its index, at most `CHUNK_BYTES_MAX`, in a window no larger than that: a
-      decompression bomb ends there (T8).
-    * A restore reads chunk after chunk. So `READ_AHEAD_BYTES` are read at once, and not each chunk by itself.
-    * At a distant store a reader says which chunks it expects, and they are read side by side. The process remembers the indexes of
-      large packs that it has written or read, so their chunks cost one request, too.
-    * A chunk's digest is checked on every read. What does not fit is `ObjectCorrupt`, which names pack, chunk, what was
-      expected and what was found.
-    * The builder takes one chunk at a time and never copies what it has: a background slice calls `add` as long as it has
-      time left.
+    * Every size is checked against `limits` and the object's size before memory is allocated. A chunk must decompress
+      to exactly its indexed size, at most `CHUNK_BYTES_MAX`, in a bounded window. This stops decompression bombs (T8).
+    * A restore reads chunks sequentially, so the reader fetches `READ_AHEAD_BYTES` at a time.
+    * With a remote store, the caller announces the chunks it expects, and they are fetched in parallel. The process
+      caches the indexes of large packs it has written or read, so their chunks also cost one request.
+    * A chunk's digest is checked on every read. A mismatch raises `ObjectCorrupt` with the pack, the chunk, and the
+      expected and actual values.
+    * The builder takes one chunk at a time and never copies its buffer, so a background task can call `add` until its
+      time slice ends.
 
-What it does not know: what a chunk means, and which packs are still needed.
+This module does not interpret chunks or track which packs are still needed.
 """
 
 from __future__ import annotations
@@ -74,14 +74,14 @@ ZSTD: Final = 1
 COMPRESSION_LEVEL: Final = 1
 """Measured on msgpack records: level 3 saves 2 % more than level 1; what it costs comes out of the agents' time."""
 PACK_BYTES_MAX: Final = PACK_TARGET_BYTES + 2 * CHUNK_BYTES_MAX
-"""The last chunk may overshoot the target, and the index takes its place."""
+"""The last chunk may overshoot the target, and the index needs space too."""
 READERS_REMEMBERED_MAX: Final = 256
 """Pack indexes that a `ChunkReader` keeps: 49 bytes per chunk, about 50 KB for a full pack of 64 KiB chunks."""
 READ_AHEAD_BYTES: Final = 256 * KIB
-"""Read at once if a chunk follows the one before it. A pack of up to this size is read whole. Each `PackReader` holds at most twice
-this much, and its index."""
+"""Read at once if a chunk follows the one before it. A pack of up to this size is read whole. Each `PackReader` holds
+at most twice this much, and its index."""
 EXPECTED_BYTES_MAX: Final = 16 * MIB
-"""Of the chunks that a `ChunkReader` expects, so many bytes are read at once."""
+"""Maximum bytes that a `ChunkReader` prefetches at once."""
 
 _HEADER: Final = struct.Struct(">4sB3x")
 _ENTRY: Final = struct.Struct(">32sQIIB")
@@ -107,7 +107,7 @@ _SMALL_BYTES: Final = 64
 
 
 class PackEntry(NamedTuple):
-    """One chunk's place in a pack."""
+    """A chunk's location in a pack."""
 
     digest: Digest
     """Digest of the uncompressed bytes."""
@@ -135,7 +135,7 @@ class PackBuilder:
         self._hasher = blake3()
         self._entries: dict[Digest, PackEntry] = {}
         self._index = bytearray()
-        """Grows with each chunk: to make it at the end would hold the event loop."""
+        """Built incrementally, because building it at the end would block the event loop."""
         self._compressor: zstd.ZstdCompressor | None = None
         """Made when the first chunk needs it: many small packs have none that does."""
         self._offset = 0
@@ -148,7 +148,7 @@ class PackBuilder:
         Args:
             chunk: At most `CHUNK_BYTES_MAX` bytes. About 64 KiB keep one call below half a millisecond.
             name: Its digest, from whoever has computed it already.
-            readable: It is text for people, and is not compressed.
+            readable: Store the chunk uncompressed, because it is human-readable text.
 
         Returns:
             The digest to put into a `ChunkRef`.
@@ -222,7 +222,7 @@ class PackBuilder:
 
 
 class BytesSource:
-    """A pack that is in memory, in the shape in which `PackReader` reads."""
+    """An in-memory source for `PackReader`."""
 
     __slots__ = ("_data", "key")
 
@@ -239,11 +239,11 @@ class BytesSource:
         return self._data[offset : offset + length]
 
     def headers(self) -> tuple[bytes, ...]:
-        """What the header may be."""
+        """Return the candidate headers."""
         return (self._data[: _HEADER.size],)
 
     def hold_from(self, offset: int) -> None:
-        """All of it is held anyway."""
+        """Do nothing: the whole pack is already in memory."""
 
 
 class StoreSource:
@@ -271,14 +271,14 @@ class StoreSource:
         self._end = self.read(offset, self._size - offset)
 
     def headers(self) -> tuple[bytes, ...]:
-        """What the header may be. The digest in the footer tells which it is, so it needs no request."""
+        """Return the candidate headers. The footer's digest identifies the right one, which saves a request."""
         return _HEADER.pack(_MAGIC, PACK_VERSION), _REPACKED
 
 
 def remember_index(store: ObjectStore, name: str, data: bytes) -> None:
-    """This whole pack is in the store. `ChunkReader.expect` then needs no request for its index."""
-    if len(data) > READ_AHEAD_BYTES and (far := distant(store)):
-        far.remember(name, len(data), data[_FOOTER.unpack(data[-_FOOTER.size :])[1] :])
+    """Cache the index of a stored pack, so that `ChunkReader.expect` need not fetch it."""
+    if len(data) > READ_AHEAD_BYTES and (remote := distant(store)):
+        remote.remember(name, len(data), data[_FOOTER.unpack(data[-_FOOTER.size :])[1] :])
 
 
 class PackReader:
@@ -303,7 +303,7 @@ class PackReader:
         self.key = source.key
         self._decompressor_options: dict[int, int] = {zstd.DecompressionParameter.window_log_max: _WINDOW_LOG_MAX}
         self._next = _HEADER.size
-        """Offset behind the chunk that was read last."""
+        """Offset after the chunk that was read last."""
         self._payloads_end = 0
         self._window = memoryview(b"")
         """What was read last, from `_window_start` on."""
@@ -319,7 +319,8 @@ class PackReader:
         except ObjectTooLarge as error:
             size = error.size
         except StoreError as error:
-            # Where one block of a disk or of an encrypted object is damaged, the chunks in the other blocks can still be read.
+            # Where one block of a disk or of an encrypted object is damaged, the chunks in the other blocks can still
+            # be read.
             if not isinstance(error, ObjectCorrupt) and error.errno_name != "EIO":
                 raise
             size = store.size(key)
@@ -362,10 +363,10 @@ class PackReader:
         return (size, self._source.read(start, size - start)) if size > READ_AHEAD_BYTES else None
 
     def spans(self, names: Iterable[str]) -> list[list[PackEntry]]:
-        """Those of these chunks that are in the pack, in groups that lie close enough together for one request."""
+        """Group the named chunks of this pack into ranges that are close enough for one request."""
         spans: list[list[PackEntry]] = []
         entries = (self._entries[Digest(name)] for name in names if name in self._entries)
-        for entry in sorted(entries, key=lambda each: each.offset):
+        for entry in sorted(entries, key=lambda item: item.offset):
             last = spans[-1] if spans else None
             near = last and entry.offset - last[-1].offset - last[-1].stored <= _GAP_BYTES_MAX
             if last and near and entry.offset - last[0].offset < _SPAN_BYTES_MAX:
@@ -375,10 +376,10 @@ class PackReader:
         return spans
 
     def read_span(self, span: list[PackEntry]) -> dict[str, bytes]:
-        """The chunks of one of `spans`, by digest. Threads may do this side by side."""
-        start, end = span[0].offset, max(each.offset + each.stored for each in span)
+        """Read one of `spans` and return its chunks by digest. Thread-safe."""
+        start, end = span[0].offset, max(entry.offset + entry.stored for entry in span)
         data = memoryview(self._source.read(start, end - start))
-        return {each.digest: self._unfolded(each, data[each.offset - start :][: each.stored]) for each in span}
+        return {entry.digest: self._unfolded(entry, data[entry.offset - start :][: entry.stored]) for entry in span}
 
     def _unfolded(self, entry: PackEntry, payload: memoryview) -> bytes:
         name = entry.digest
@@ -413,14 +414,14 @@ class PackReader:
         return self._source.read(start, length)
 
     def _decompress(self, entry: PackEntry, payload: bytes | memoryview) -> bytes:
-        # One byte of room more than promised shows a frame that unfolds into more, at the cost of that byte.
+        # Allowing one extra byte cheaply detects a frame that decompresses to more than its declared size.
         decompressor = zstd.ZstdDecompressor(options=self._decompressor_options)
         try:
             data = decompressor.decompress(payload, entry.bytes + 1)
         except zstd.ZstdError as error:
             raise self._corrupt(f"chunk {entry.digest}: {error}") from None
         if len(data) > entry.bytes:
-            raise self._corrupt(f"chunk {entry.digest}: unfolds into more than the {entry.bytes} bytes in its index")
+            raise self._corrupt(f"chunk {entry.digest}: decompresses to more than the {entry.bytes} bytes in its index")
         if not decompressor.eof or decompressor.unused_data:
             raise self._corrupt(f"chunk {entry.digest}: its {entry.stored} stored bytes are not one zstd frame")
         return data
@@ -438,9 +439,9 @@ class PackReader:
             raise self._corrupt(f"its footer places an index of {count} chunks at {start} in {size} bytes")
         self._source.hold_from(start)
         index = self._source.read(start, count * _ENTRY.size)
-        found = {blake3(header + index).digest(): header for header in self._source.headers()}
-        if (header := found.get(check)) is None:
-            raise self._corrupt(f"index: expected digest {check.hex()}, found {next(iter(found)).hex()}")
+        headers = {blake3(header + index).digest(): header for header in self._source.headers()}
+        if (header := headers.get(check)) is None:
+            raise self._corrupt(f"index: expected digest {check.hex()}, found {next(iter(headers)).hex()}")
         if header not in (_HEADER.pack(_MAGIC, PACK_VERSION), _REPACKED):
             raise self._corrupt(f"expected header {_MAGIC!r} version {PACK_VERSION}, found {header!r}")
         self._payloads_end = start
@@ -459,7 +460,7 @@ class PackReader:
         if not (inside and sized):
             raise self._corrupt(
                 f"index entry of chunk {entry.digest} says {entry.stored} bytes at {entry.offset}, "
-                f"{entry.bytes} unfolded, method {entry.method}"
+                f"{entry.bytes} uncompressed, method {entry.method}"
             )
 
     def _corrupt(self, reason: str) -> ObjectCorrupt:
@@ -479,7 +480,7 @@ def is_pack(data: bytes, name: str) -> bool:
 
 
 def is_repacked(store: ObjectStore, name: str) -> bool:
-    """Whether the header of this pack says so. Raises `StoreError`."""
+    """Whether the pack's header marks it as repacked. Raises `StoreError`."""
     try:
         return store.get_range(pack_key(name), 0, _HEADER.size) == _REPACKED
     except ObjectCorrupt:
@@ -528,17 +529,17 @@ class ChunkReader:
         self._fetched: dict[tuple[str, str], bytes | StoreError] = {}
 
     def expect(self, refs: Iterable[ChunkRef], later: Iterable[ChunkRef] = ()) -> ChunkReader:
-        """These chunks are read next, in about this order. A distant store is then asked for many of them side by side.
+        """Announce the chunks to be read next, in roughly this order, so that remote reads can run in parallel.
 
-        If that needs a request, the first of those that are expected `later` come with them.
+        If a request is needed, the first chunks of `later` are prefetched as well.
         """
         if not distant(self._store):
             return self
         wanted = OrderedDict(((ref.pack, ref.digest), ref.bytes) for ref in refs if ref.pack not in self._at_hand)
-        if not all(isinstance(self._fetched.get(each), bytes) for each in wanted):
-            room = EXPECTED_BYTES_MAX - sum(wanted.values())
+        if not all(isinstance(self._fetched.get(key), bytes) for key in wanted):
+            budget = EXPECTED_BYTES_MAX - sum(wanted.values())
             for ref in later:
-                if (room := room - max(ref.bytes, _CHUNK_COST_BYTES)) < 0:
+                if (budget := budget - max(ref.bytes, _CHUNK_COST_BYTES)) < 0:
                     break
                 if ref.pack not in self._at_hand:
                     wanted[ref.pack, ref.digest] = ref.bytes
@@ -581,10 +582,10 @@ class ChunkReader:
         """Read this expected chunk, and the next ones."""
         self._expected.move_to_end(first, last=False)
         wanted: dict[str, list[str]] = {}
-        room = EXPECTED_BYTES_MAX
-        while self._expected and room > 0 and len(wanted) < READERS_REMEMBERED_MAX:
+        budget = EXPECTED_BYTES_MAX
+        while self._expected and budget > 0 and len(wanted) < READERS_REMEMBERED_MAX:
             (pack, name), size = self._expected.popitem(last=False)
-            room -= size
+            budget -= size
             wanted.setdefault(pack, []).append(name)
         self._fetched = {}
         opened = side_by_side(self._store, partial(self._fetch_pack, wanted), wanted)
@@ -595,15 +596,15 @@ class ChunkReader:
                 self._keep(pack, reader)
 
     def _fetch_pack(self, wanted: dict[str, list[str]], pack: str) -> PackReader | None:
-        """Runs beside that of other packs. Returns the pack's reader if it has worked."""
-        store, reader, far = self._store, self._readers.get(pack), distant(self._store)
-        assert far is not None, "nothing is expected of another store"
+        """Fetch one pack's wanted chunks, in parallel with other packs. Returns its reader if that is still usable."""
+        store, reader, remote = self._store, self._readers.get(pack), distant(self._store)
+        assert remote is not None, "nothing is expected of another store"
         try:
             if reader is None:
-                known = far.index(pack)
+                known = remote.index(pack)
                 reader = PackReader(StoreSource(store, pack, *known)) if known else PackReader.open(store, pack)
                 if not known and (end := reader.large_end()):
-                    far.remember(pack, *end)
+                    remote.remember(pack, *end)
             spans = reader.spans(wanted[pack])
             for chunks in side_by_side(store, reader.read_span, spans):
                 self._fetched.update({(pack, name): data for name, data in chunks.items()})
@@ -615,16 +616,16 @@ class ChunkReader:
             self._fetched.update({(pack, name): error for name in wanted[pack]})
             return reader
         # The index may be out of date, or a chunk damaged. To read the chunks one by one tells which.
-        far.forget(pack)
+        remote.forget(pack)
         return None
 
     def _chunk(self, ref: ChunkRef) -> bytes:
         if self._expected or self._fetched:
-            if (which := (ref.pack, ref.digest)) in self._expected:
-                self._fetch(which)
-            fetched = self._fetched.get(which)
+            if (key := (ref.pack, ref.digest)) in self._expected:
+                self._fetch(key)
+            fetched = self._fetched.get(key)
             if isinstance(fetched, StoreError):
-                del self._fetched[which]
+                del self._fetched[key]
                 raise fetched
             if fetched is not None:
                 return fetched
@@ -634,7 +635,7 @@ class ChunkReader:
             except ObjectCorrupt:
                 if not is_repacked(self._store, ref.pack):
                     raise
-                self._readers.pop(ref.pack, None)  # its index may be from before
+                self._readers.pop(ref.pack, None)  # its index may predate the repack
         return self.pack(ref.pack).chunk(ref.digest)
 
     def join(self, refs: Iterable[ChunkRef], *, size_max: int) -> bytes:

@@ -1,7 +1,8 @@
 """Reads the blobs of an agent's workspaces (`protocol.trees.nodes`) from the chunks of an epoch.
 
-A reference for each blob would make the record of a large folder take megabytes. So many blobs share a chunk, and a few chunks
-share an index: that is a `Shelf`. The index is a msgpack array that has for each chunk an array of ``[hash, size]``.
+A reference for each blob would make the record of a large folder take megabytes. So many blobs share a chunk, and a few
+chunks share an index: that is a `Shelf`. The index is a msgpack array that has for each chunk an array of ``[hash,
+size]``.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ _CHUNKS_KEPT: Final = 24
 
 
 def listed(blobs: Iterable[tuple[Digest, bytes]]) -> list[tuple[bytes, int]]:
-    """The index of blobs that are joined."""
+    """Build the index for a concatenation of blobs."""
     return [(bytes.fromhex(name.removeprefix(DIGEST_PREFIX)), len(data)) for name, data in blobs]
 
 
@@ -40,12 +41,12 @@ def spans(index: Iterable[tuple[bytes, int]]) -> Iterator[tuple[Digest, int, int
 
 
 class Shelves:
-    """The blobs on some shelves. It blocks, raises `StoreError`, and serves one thread at a time.
+    """Reads blobs from an agent's shelves. Methods block and raise `StoreError`. Not thread-safe.
 
     Args:
         reader: Reads chunks.
-        shelves: Of one agent.
-        before: Indexes that it has read are not read again.
+        shelves: One agent's shelves.
+        before: An earlier reader whose cached indexes are reused.
     """
 
     def __init__(self, reader: ChunkReader, shelves: Sequence[Shelf], before: Shelves | None = None) -> None:
@@ -63,13 +64,15 @@ class Shelves:
             try:
                 chunks = list(zip(shelf.chunks, _decode(self._reader.read(shelf.index)), strict=True))
             except (ValueError, msgspec.MsgspecError) as error:
-                raise ObjectCorrupt("get", pack_key(shelf.index.pack), f"no index of a workspace: {error}") from None
-            self._indexes[shelf] = {name: (ref, start, end) for ref, each in chunks for name, start, end in spans(each)}
+                raise ObjectCorrupt("get", pack_key(shelf.index.pack), f"invalid workspace index: {error}") from None
+            self._indexes[shelf] = {
+                name: (ref, start, end) for ref, blobs in chunks for name, start, end in spans(blobs)
+            }
         return self._indexes[shelf]
 
     @cached_property
     def places(self) -> dict[Digest, tuple[ChunkRef, int, int]]:
-        """The same for all shelves."""
+        """The combined index of all shelves."""
         self._reader.expect(shelf.index for shelf in self.shelves if shelf not in self._indexes)
         return {name: place for shelf in self.shelves for name, place in self.index(shelf).items()}
 
@@ -81,5 +84,5 @@ class Shelves:
         return self._chunk(ref)[start:end]
 
     def free(self, reader: ChunkReader) -> None:
-        """Drop the content that was read, and go on with a new reader."""
+        """Drop the cached chunks and switch to a new reader."""
         self._reader, self._chunk = reader, lru_cache(_CHUNKS_KEPT)(reader.read)

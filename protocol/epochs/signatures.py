@@ -30,9 +30,9 @@ def countersigned(unsigned: bytes, keys: ClusterKeys) -> str:
 
 
 def split_signature(manifest: bytes) -> tuple[bytes, str]:
-    """What is signed of a stored manifest, and its Ed25519 signature; "": it has none."""
-    found = _FIELD.match(manifest)
-    return (manifest, "") if found is None else (found[1] + manifest[found.end() :], found[2].decode())
+    """Split a stored manifest into its signed bytes and its Ed25519 signature ("" if it has none)."""
+    match = _FIELD.match(manifest)
+    return (manifest, "") if match is None else (match[1] + manifest[match.end() :], match[2].decode())
 
 
 def is_genuine(unsigned: bytes, signature: str, key: Ed25519PublicKey) -> bool:
@@ -67,7 +67,7 @@ def read_public_key(path: Path) -> Ed25519PublicKey:
     """A public key from its file.
 
     Raises:
-        ConfigError: It holds none.
+        ConfigError: The file does not contain an Ed25519 public key.
         OSError: It cannot be read.
     """
     from cryptography.exceptions import UnsupportedAlgorithm

@@ -1,17 +1,19 @@
 """Sleeper files: the records of sleeping agents, sorted by id, so that one is found without reading the others.
 
-A file never changes, and is stored as chunks. A local snapshot has a stack of them beneath its layers. The newest record of an agent
-counts: that in the layers, or else that in the newest file that has one. A `tombstone` says that the agent is forgotten.
+A sleeping agent is an on-demand agent whose state is not in memory. Files are immutable and stored as chunks. A local
+snapshot has a stack of them beneath its layers, as in an LSM tree: an agent's record in the layers wins, then the one
+in the newest file. A `tombstone` marks a deleted agent.
 
-A file is a row of zstd frames with msgpack in them::
+A file is a sequence of zstd frames that contain msgpack::
 
     pages       two frames each: `Keys`, and an array with the records in the same order
-    turns       only if turns sleep in it: frames with a list of `TurnRow`s each, the newest first; then a list of `TurnPage`s
+    turns       only with suspended turns: frames of `TurnRow` lists, newest first; then a list of `TurnPage`s
     packs       a map from each pack that a record names to the bytes of those chunks
     summary     `Summary`
     directory   `Directory`; `SleeperFileRef.directory` says where it begins
 
-A restart, a rollback and a move of shards change no file. They change its `SleeperFileRef`, which says how to read the records.
+A restart, a rollback and a move of shards change no file. They change its `SleeperFileRef`, which says how to read the
+records.
 
 Reading raises `ObjectCorrupt`, and whatever the source of the bytes raises.
 """
@@ -71,7 +73,7 @@ class TurnPage(msgspec.Struct, frozen=True, array_like=True):
     end: Count
     oldest: int
     hashes: bytes
-    """Those of all its rows."""
+    """The concatenated name hashes of all its rows."""
 
 
 class Directory(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -88,10 +90,10 @@ class Directory(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Summary(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What a restore has to know of the records."""
+    """Aggregates that a restore needs, so that it does not have to read every record."""
 
     shards: dict[str, dict[int, tuple[int, int, int]]]
-    """Kind -> shard -> its records, and by how many agents and bytes of state it grows over the older files."""
+    """Kind -> shard -> (record count, change in agent count, change in state bytes) relative to older files."""
     samples: list[str]
     """Some agents of each kind, state version and set of fields."""
     ledgers: list[str]
@@ -114,7 +116,7 @@ _turn_rows: Final = msgspec.msgpack.Decoder(list[TurnRow]).decode
 
 
 def name_hash(name: str) -> bytes:
-    """Tells most rows that lack a name from those that have it."""
+    """Return a short hash for filtering rows by name. False positives are possible."""
     return crc32(name.encode(errors="replace")).to_bytes(4)
 
 
@@ -147,25 +149,25 @@ class SleeperFile:
         self.read = read
         self.size = size
         self.name = name
-        found = self._decoded(_directory, directory, size)
-        if not len(found.offsets) - 3 == 2 * len(found.firsts) == 2 * len(found.dues) or not all(
-            start < end <= directory for start, end in pairwise(found.offsets)
+        index = self._decoded(_directory, directory, size)
+        if not len(index.offsets) - 3 == 2 * len(index.firsts) == 2 * len(index.dues) or not all(
+            start < end <= directory for start, end in pairwise(index.offsets)
         ):
             raise ObjectCorrupt("get", name, "the directory of a sleeper file does not fit its pages")
-        self.firsts = found.firsts
-        self.dues = array("q", (max(-NEVER, min(NEVER, due)) for due in found.dues))
-        self._offsets = array("q", found.offsets)
+        self.firsts = index.firsts
+        self.dues = array("q", (max(-NEVER, min(NEVER, due)) for due in index.dues))
+        self._offsets = array("q", index.offsets)
         self._last: tuple[int, Keys] = -1, {}
-        self._turns = found.turns
-        self.has_turns = found.turns is not None
+        self._turns = index.turns
+        self.has_turns = index.turns is not None
 
     @cached_property
     def turn_pages(self) -> list[TurnPage]:
-        """The index of its sleeping turns: 12 bytes for most of them, which are read when the first one is looked for."""
+        """The index of suspended turns, usually 12 bytes each. Loaded on first use."""
         return [] if self._turns is None else self._decoded(_turn_pages, self._turns[1], self._offsets[-3])
 
     def turn_rows(self, page: TurnPage) -> list[TurnRow]:
-        """Those of one page."""
+        """Decode one page of the turn index."""
         return self._decoded(_turn_rows, page.start, page.end)
 
     def page_of(self, agent: str) -> int:
@@ -196,7 +198,7 @@ class SleeperFile:
         return dict(zip(keys, records, strict=True))
 
     def packs(self) -> dict[str, int]:
-        """See the module. Records that do not count any more are included."""
+        """Return the bytes referenced in each pack, including by superseded records."""
         return self._frame(_packs, -3)
 
     def summary(self) -> Summary:
@@ -225,7 +227,7 @@ class View(NamedTuple):
     ref: SleeperFileRef
 
     def decode(self, agent: str, data: bytes) -> AgentSnapshot:
-        """A record, with all that `ref` says about it."""
+        """Decode a record and apply the adjustments in `ref`."""
         record, ref = decode_record(agent, data, self.file.name), self.ref
         if ref.shift and record.timers_at is not None:
             record = replace(record, timers_at=record.timers_at + ref.shift)
@@ -260,7 +262,7 @@ def find(views: tuple[View, ...], agent: str) -> FiledAgent | None:
 
 
 def entries(views: Iterable[View], *, after: str = "", records: bool = True) -> Iterator[FiledAgent]:
-    """The newest entry of each agent behind `after`, in order, tombstones included. One page of each file is in memory."""
+    """Yield the newest entry of each agent id above `after`, sorted, with tombstones. Holds one page per file."""
     newest_first = [_entries(view, after, records=records) for view in views][::-1]
     return (next(same) for _, same in groupby(merge(*newest_first, key=itemgetter(0)), itemgetter(0)))
 
@@ -281,7 +283,9 @@ def stored_view(reader: ChunkReader, ref: SleeperFileRef) -> View:
 
     def read(start: int, end: int) -> bytes:
         numbers = range(bisect_right(starts, start) - 1, min(len(ref.chunks), bisect_right(starts, end - 1)))
-        return b"".join(chunk(ref.chunks[at])[max(0, start - starts[at]) : end - starts[at]] for at in numbers)
+        return b"".join(
+            chunk(ref.chunks[index])[max(0, start - starts[index]) : end - starts[index]] for index in numbers
+        )
 
     name = pack_key(ref.chunks[-1].pack) if ref.chunks else "sleeper file"
     return View(SleeperFile(read, ref.directory, starts[-1], name), ref)
@@ -289,11 +293,11 @@ def stored_view(reader: ChunkReader, ref: SleeperFileRef) -> View:
 
 def record_in(snapshot: LocalSnapshot, agent: str, reader: ChunkReader) -> AgentSnapshot | None:
     """One agent of `with_sleepers`, without reading the others; None: there is no such agent."""
-    found = next((each for each in snapshot.agents if each.id == agent), None)
-    if found is None and snapshot.sleepers:
+    record = next((candidate for candidate in snapshot.agents if candidate.id == agent), None)
+    if record is None and snapshot.sleepers:
         entry = find(tuple(stored_view(reader, ref) for ref in snapshot.sleepers.files), agent)
-        found = None if entry is None else entry.record()
-    return None if found is None or is_tombstone(found) else found
+        record = None if entry is None else entry.record()
+    return None if record is None or is_tombstone(record) else record
 
 
 def with_sleepers(snapshot: LocalSnapshot, reader: ChunkReader) -> LocalSnapshot:
@@ -302,6 +306,6 @@ def with_sleepers(snapshot: LocalSnapshot, reader: ChunkReader) -> LocalSnapshot
         return snapshot
     in_layers = {agent.id for agent in snapshot.agents}
     filed = entries(stored_view(reader, ref) for ref in snapshot.sleepers.files)
-    agents = [each.record() for each in filed if each.due is not False and each.agent not in in_layers]
+    agents = [entry.record() for entry in filed if entry.due is not False and entry.agent not in in_layers]
     agents += [agent for agent in snapshot.agents if not is_tombstone(agent)]
     return replace(snapshot, agents=tuple(sorted(agents, key=attrgetter("id"))))

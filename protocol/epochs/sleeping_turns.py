@@ -1,7 +1,7 @@
-"""What an agent's record says about a turn that only waits and was put away.
+"""Metadata, in an agent's record, about a turn that was unloaded from memory while it waits.
 
-Mailbox, journal and questions are saved as for any open turn, so a reader may ignore all this and run the turn. It is here
-so that the turn can be listed, cancelled and woken in time without reading a chunk.
+Mailbox, journal and questions are saved as for any open turn, so a reader may ignore all this and run the turn. It is
+here so that the turn can be listed, cancelled and woken in time without reading a chunk.
 """
 
 # No postponed annotations here: msgspec would compile each of them at every start.
@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from protocol.envelope import Envelope
 
 NO_QUESTION: Final = ""
-"""In place of a token, for a turn that waits for no person."""
+"""Placeholder question id for a turn that has no open question."""
 
 
 class SleepingQuestion(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -33,7 +33,7 @@ class SleepingQuestion(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class SleepingTurn(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
-    """Its instants count from `AgentSnapshot.timers_at` in a record, and are driver time in memory."""
+    """A suspended turn. Times are relative to `AgentSnapshot.timers_at` when stored, and driver time in memory."""
 
     messages: tuple[Envelope, ...]
     """The mailbox, without bodies and headers. The turn's own message is the first."""
@@ -41,28 +41,30 @@ class SleepingTurn(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """The instant at which it has to run again; None: only an answer or a cancellation ends the wait."""
     questions: tuple[SleepingQuestion, ...] = ()
     calls: tuple[tuple[int, bytes, str, str], ...] = ()
-    """Of each open call: since when by the wall clock, the id of its request, its target, and the type of its message."""
+    """For each open call: wall-clock start time, request id, target, and message type."""
     sleeps: bool = False
     """It is in ``ctx.sleep``."""
     steps: tuple[str, ...] = ()
-    """Tokens of the steps inside which it waits. All may be repeated."""
+    """Ids of the steps that enclose the wait. All are repeatable."""
 
     def shifted(self, ns: int) -> "SleepingTurn":
-        """The same, with all instants so much later."""
+        """Return a copy with all times moved `ns` later."""
         questions = tuple(
-            replace(each, at=each.at + ns, deadline=None if each.deadline is None else each.deadline + ns)
-            for each in self.questions
+            replace(
+                question, at=question.at + ns, deadline=None if question.deadline is None else question.deadline + ns
+            )
+            for question in self.questions
         )
         return replace(self, until=None if self.until is None else self.until + ns, questions=questions)
 
     def places(self) -> list[tuple[int, str]]:
-        """Where it stands in a list: the time and the token of each question. Without one it comes behind all questions."""
-        return [(each.asked_at, each.token) for each in self.questions] or [(0, NO_QUESTION)]
+        """Return its sort keys in listings: (time, id) per question. A turn without questions is listed last."""
+        return [(question.asked_at, question.token) for question in self.questions] or [(0, NO_QUESTION)]
 
     def names(self, token: str) -> set[str]:
-        """By which one of its places is found: the question's token, and the origins and ids of the messages."""
-        return {token, *(name for each in self.messages for name in (each.origin, each.id.hex()))} - {""}
+        """Return the search terms for one listing entry: the question id, and the messages' origins and ids."""
+        return {token, *(name for message in self.messages for name in (message.origin, message.id.hex()))} - {""}
 
     def question(self, token: str) -> SleepingQuestion | None:
-        """None: it has none with this token."""
-        return next((each for each in self.questions if each.token == token), None)
+        """Return the question with this id, or None."""
+        return next((question for question in self.questions if question.token == token), None)

@@ -1,6 +1,7 @@
 """Reads the manifest and the local snapshots of an epoch from a store, in whichever format they were written.
 
-All functions block. They raise `ObjectMissing`, `ObjectCorrupt`, `UnsupportedVersion` and any `StoreError` of the store.
+All functions block. They raise `ObjectMissing`, `ObjectCorrupt`, `UnsupportedVersion` and any `StoreError` of the
+store.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ class SnapshotObject(NamedTuple):
     key: str
     data: bytes
     head: layers.Head
-    """In format 1 its snapshot is whole."""
+    """In format 1, the head contains the complete snapshot."""
 
 
 def read_manifest(store: ObjectStore, epoch: int, *, expected: str | None = None) -> Manifest:
@@ -48,7 +49,7 @@ def read_manifest(store: ObjectStore, epoch: int, *, expected: str | None = None
 
 
 def read_outline(store: ObjectStore, epoch: int, *, expected: str | None = None) -> Manifest:
-    """What the manifest's own object says. It may lack members, their agents, channels and packs."""
+    """Read only the manifest object (the *outline*). It may omit members, their agents, channels and packs."""
     key = manifest_key(epoch)
     manifest = documents.decode_manifest(store.get(key, size_max=MANIFEST_BYTES_MAX), expected=expected, name=key)
     if manifest.epoch != epoch:
@@ -70,7 +71,7 @@ def with_members(store: ObjectStore, outline: Manifest) -> Manifest:
 
 
 def filled_in(outline: Manifest, snapshots: Mapping[str, LocalSnapshot]) -> Manifest:
-    """An outline with all that follows from these local snapshots."""
+    """Complete an outline with the fields derived from these local snapshots."""
     if not outline.parts:
         return outline
     rows, running = [], {}
@@ -86,19 +87,19 @@ def filled_in(outline: Manifest, snapshots: Mapping[str, LocalSnapshot]) -> Mani
 
 
 def read_snapshot(store: ObjectStore, named: str, *, sleepers: bool = True) -> LocalSnapshot:
-    """The local snapshot with this digest, with all its agents. Without `sleepers`, those in sleeper files stay there."""
-    found = snapshot_of(list(read_objects(store, named)))
-    return with_sleepers(found, ChunkReader(store)) if sleepers else found
+    """Read the local snapshot with this digest. With `sleepers`, include the agents in its sleeper files."""
+    snapshot = snapshot_of(list(read_objects(store, named)))
+    return with_sleepers(snapshot, ChunkReader(store)) if sleepers else snapshot
 
 
 def read_objects(store: ObjectStore, named: str, first: SnapshotObject | None = None) -> Iterator[SnapshotObject]:
-    """The objects of a local snapshot, the newest first. Each is read when it is asked for, unless `first` is the one."""
+    """Lazily read a local snapshot's objects, newest first. Pass `first` if the newest is already loaded."""
     below = named
     for _ in range(layers.LAYERS_MAX):
-        found = first or decode_object(store.get(snapshot_key(below), size_max=SNAPSHOT_OBJECT_BYTES_MAX), below)
+        layer = first or decode_object(store.get(snapshot_key(below), size_max=SNAPSHOT_OBJECT_BYTES_MAX), below)
         first = None
-        yield found
-        if not (below := found.head.below):
+        yield layer
+        if not (below := layer.head.below):
             return
     raise ObjectCorrupt("get", snapshot_key(named), f"it has more than {layers.LAYERS_MAX} layers")
 
@@ -119,13 +120,13 @@ def decode_object(data: bytes, named: str, heads: HeadDecoder | None = None) -> 
 def records_of(objects: Sequence[SnapshotObject]) -> dict[str, bytes]:
     """The records in all objects of a local snapshot. One of format 1 has none."""
     records: dict[str, bytes] = {}
-    for each in reversed(objects) if objects[0].data.startswith(layers.MAGIC) else ():
-        layers.apply_layer(records, each.data, each.key)
+    for layer in reversed(objects) if objects[0].data.startswith(layers.MAGIC) else ():
+        layers.apply_layer(records, layer.data, layer.key)
     return records
 
 
 def snapshot_of(objects: Sequence[SnapshotObject]) -> LocalSnapshot:
-    """The local snapshot in all its objects. Its sleeper files are not read."""
+    """Assemble a local snapshot from its objects, without reading its sleeper files."""
     key, data, head = objects[0]
     if not data.startswith(layers.MAGIC):
         return head.snapshot
@@ -164,7 +165,7 @@ class StoredEpoch:
         self._store = store
         self.outline = with_members(store, manifest)
         self.rows = {row.participant: row for row in self.outline.members}
-        """They may lack their agents: see `placement`."""
+        """Manifest rows by participant. Their agent lists may be missing; see `placement`."""
         self._heads: dict[str, SnapshotObject] = {}
         self._objects: dict[str, list[SnapshotObject]] = {}
         self._bare: dict[str, LocalSnapshot] = {}
@@ -176,37 +177,39 @@ class StoredEpoch:
         return filled_in(self.outline, self.snapshots(self.rows if self.outline.parts else ()))
 
     def snapshots(self, participants: Iterable[str]) -> dict[str, LocalSnapshot]:
-        """Several local snapshots, read side by side."""
+        """Read several local snapshots in parallel."""
         names = list(dict.fromkeys(participants))
         return dict(zip(names, side_by_side(self._store, self.snapshot, names), strict=True))
 
     def placements(self, participants: Iterable[str], likely: Mapping[str, Sequence[str]]) -> list[ManifestMember]:
-        """Several rows with their agents, read side by side. `likely` is that of `placement`, by participant."""
+        """Call `placement` for several participants in parallel."""
         return side_by_side(self._store, lambda name: self.placement(name, likely.get(name, ())), participants)
 
     def snapshot(self, participant: str) -> LocalSnapshot:
         """The local snapshot that a row names."""
         if participant not in self._snapshots:
-            found = self.without_sleepers(participant)
-            self._snapshots[participant] = with_sleepers(found, ChunkReader(self._store)) if self._sleepers else found
+            snapshot = self.without_sleepers(participant)
+            self._snapshots[participant] = (
+                with_sleepers(snapshot, ChunkReader(self._store)) if self._sleepers else snapshot
+            )
         return self._snapshots[participant]
 
     def without_sleepers(self, participant: str) -> LocalSnapshot:
-        """As `snapshot`. The agents in its sleeper files stay there."""
+        """Like `snapshot`, but without the agents in sleeper files."""
         if participant not in self._bare:
-            found = snapshot_of(self._read(participant))
-            self._bare[participant] = found if self.rows[participant].left else at_cut(found, self.outline)
+            snapshot = snapshot_of(self._read(participant))
+            self._bare[participant] = snapshot if self.rows[participant].left else at_cut(snapshot, self.outline)
         return self._bare[participant]
 
     def unfiled(self, participant: str) -> Iterator[AgentSnapshot]:
-        """A member's agents that are in no sleeper file. All for whom something waits are among them, or are `sleeping`."""
-        row, found = self.rows[participant], self.without_sleepers(participant).agents
-        return (each for each in found if not is_tombstone(each) and (not row.left or row.holds(each.id)))
+        """Yield a member's agents outside sleeper files. Every agent with pending work is here or in `sleeping`."""
+        row, records = self.rows[participant], self.without_sleepers(participant).agents
+        return (record for record in records if not is_tombstone(record) and (not row.left or row.holds(record.id)))
 
     def sleeping(self, participant: str, name: str = "", before: tuple[int, str] | None = None) -> Iterator[Waiting]:
-        """A member's turns that were put away, as `find_turns` gives them."""
-        row, newer = self.rows[participant], {each.id for each in self.without_sleepers(participant).agents}
-        unfiled = ((each.id, turn) for each in self.unfiled(participant) if (turn := turn_of(each)))
+        """Yield a member's suspended turns; see `find_turns`."""
+        row, newer = self.rows[participant], {record.id for record in self.without_sleepers(participant).agents}
+        unfiled = ((record.id, turn) for record in self.unfiled(participant) if (turn := turn_of(record)))
 
         def hidden(agent: str) -> bool:
             return agent in newer or bool(row.left and not row.holds(agent))
@@ -219,14 +222,14 @@ class StoredEpoch:
         return tuple(stored_view(chunks, ref) for ref in sleepers.files) if sleepers else ()
 
     def filed(self, participant: str, after: str, *, records: bool = False) -> Iterator[FiledAgent]:
-        """A member's other agents behind an id, in order. Without `records`, one is read only when it is asked for."""
-        row, newer = self.rows[participant], {each.id for each in self.without_sleepers(participant).agents}
-        for each in entries(self.views(participant), after=after, records=records):
-            if each.due is not False and each.agent not in newer and (not row.left or row.holds(each.agent)):
-                yield each
+        """Yield the agents in sleeper files with ids above `after`, sorted. Without `records`, records load lazily."""
+        row, newer = self.rows[participant], {record.id for record in self.without_sleepers(participant).agents}
+        for entry in entries(self.views(participant), after=after, records=records):
+            if entry.due is not False and entry.agent not in newer and (not row.left or row.holds(entry.agent)):
+                yield entry
 
     def placement(self, participant: str, likely: Sequence[str] = ()) -> ManifestMember:
-        """A row with its agents. No record is decoded for that, and if they are the `likely` ones, only the head is read."""
+        """Return a row with its agent list, decoding no records. If `likely` is right, only the head is read."""
         row = self.rows[participant]
         if row.left or row.agents or not self.outline.parts:
             return row

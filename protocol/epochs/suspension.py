@@ -1,7 +1,8 @@
-"""Agents of a participant that has left in order. They are *suspended* until a participant *resumes* them. Pure.
+"""The agents of a participant that shut down gracefully are *suspended* until a participant *resumes* them.
 
-The participant's last local snapshot holds them. It ran no turn after that cut, and nothing was on its way to it. So the
-snapshot fits every later cut, and each later manifest names it beside those of the members.
+They are stored in the participant's last local snapshot. It ran no turn after that cut and no message was in flight to
+it, so the snapshot is consistent with every later cut. Each later manifest references it alongside the members'
+snapshots.
 
 The same holds for shards that a member has released, while its other agents ran on.
 """
@@ -38,16 +39,17 @@ class SuspendedPart(msgspec.Struct, frozen=True, kw_only=True):
     fresh_of: tuple[tuple[str, int], ...] = ()
     """See `protocol.members.Member`."""
     need_ledger: tuple[str, ...] | None = None
-    """Agents that may still ask the participant's effect ledger for a step; None: all. The others can go on without it."""
+    """Agents that may still need the participant's effect ledger; None means all. The others can resume without it."""
     shards: Shards = NO_SHARDS
     bound: Shards = NO_SHARDS
-    """Shards with agents that need an effect ledger which only this participant has. They wait for it as named agents do."""
+    """Shards with agents that need an effect ledger which only this participant has. They wait for it as named agents
+    do."""
     release: int = 0
     """If the participant has stayed and only released shards: a number that no session has."""
 
     @property
     def key(self) -> int:
-        """Tells it from all other parts."""
+        """A unique id among suspended parts."""
         return self.release or self.session
 
     def holds(self, agent: str) -> bool:
@@ -55,7 +57,7 @@ class SuspendedPart(msgspec.Struct, frozen=True, kw_only=True):
         return agent in self.shards or agent in self.agents
 
     def row(self) -> ManifestMember:
-        """As a manifest names it. The participant may be a member again, so the row has a name of its own."""
+        """Return the manifest row. It has a distinct name, because the participant may have rejoined."""
         return ManifestMember(
             participant=f"{self.participant[:36]}.left-{self.key}",
             session=self.session,
@@ -76,9 +78,9 @@ class SuspendedPart(msgspec.Struct, frozen=True, kw_only=True):
 def kept_with(
     snapshot: LocalSnapshot, agents: Collection[str] | None, shards: Shards = NO_SHARDS
 ) -> Callable[[Envelope], bool]:
-    """Tells which unrouted messages of a snapshot still wait in it.
+    """Return a predicate for the snapshot's unrouted messages that remain suspended.
 
-    A message stays with its sender, so that it is sent before that agent's next one. Any other goes on with the first
+    A message stays with its sender, so that it is sent before that agent's next one. Any other moves with the first
     agents that are resumed, or with the member that has stayed.
 
     Args:

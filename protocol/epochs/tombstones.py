@@ -1,8 +1,8 @@
-"""The tombstone of an epoch: an object in the place of its manifest, so that the manifest can never come.
+"""Epoch tombstones: objects stored under a manifest's key so that the manifest can never be written.
 
-A sealed epoch is forsaken if its manifest cannot be made any more, because a local snapshot is damaged or gone. An earlier leader
-may still have the right bytes, and may be about to store them. So the tombstone is put under the manifest's key first. The store
-accepts only one of the two. If the manifest was first, the epoch commits after all.
+A sealed epoch is abandoned if its manifest cannot be rebuilt, because a local snapshot is damaged or gone. An earlier
+leader may still have the right bytes, and may be about to store them. So the tombstone is put under the manifest's key
+first. The store accepts only one of the two. If the manifest was first, the epoch commits after all.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ if TYPE_CHECKING:
 TOMBSTONE_BYTES_MAX: Final = 512
 """Nearly all manifests are larger. So a listing reads only objects of at most this size to find tombstones."""
 TOMBSTONES_KEPT: Final = 100
-"""The collector leaves so many of the newest, and all whose epochs the ledger remembers."""
+"""The collector keeps this many of the newest tombstones, plus those whose epochs are still in the ledger."""
 
 
 class Tombstone(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The object."""
+    """The stored form of a tombstone."""
 
     cluster: str
     epoch: int
@@ -43,14 +43,14 @@ def tombstone(cluster: str, epoch: int, sealed: str) -> bytes:
 
 
 def decode_tombstone(data: bytes) -> Tombstone | None:
-    """What these bytes say; None: they are something else."""
+    """Decode a tombstone. Returns None for any other data."""
     if len(data) > TOMBSTONE_BYTES_MAX:
         return None
     try:
-        found = _decoder.decode(data)
+        decoded = _decoder.decode(data)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, ValueError, OverflowError):
         return None
-    return found if found.format == 1 and _encode(found) == data else None
+    return decoded if decoded.format == 1 and _encode(decoded) == data else None
 
 
 def is_forsaken(store: ObjectStore, epoch: int) -> bool:

@@ -1,4 +1,4 @@
-"""Finds sleeping turns, newest first or by a name, through the index that each sleeper file has of its own."""
+"""Finds suspended turns (unloaded while they wait), using the index in each file of sleeping agents' records."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _place = itemgetter(0, 1)
 
 
 class Waiting(NamedTuple):
-    """One of `SleepingTurn.places`."""
+    """A listing entry: an open question of a suspended turn, or the turn itself if it has none."""
 
     at: int
     token: str
@@ -46,15 +46,15 @@ def find_turns(
     Args:
         unfiled: Agents that are in no file, with their turns.
         views: The files.
-        hidden: Whether an agent's records in the files do not count.
+        hidden: Whether to ignore an agent's records in the files.
         name: Only those with this among their `SleepingTurn.names`.
-        before: Only those before this place.
+        before: Only entries older than this (time, question id).
     """
     others = sorted((Waiting(*at, agent, turn) for agent, turn in unfiled for at in turn.places()), key=_place)
     filed = (_in_file(view, views, hidden, name, before) for view in views)
-    for each in merge(reversed(others), *filed, key=_place, reverse=True):
-        if (before is None or _place(each) < before) and (not name or name in each.turn.names(each.token)):
-            yield each
+    for entry in merge(reversed(others), *filed, key=_place, reverse=True):
+        if (before is None or _place(entry) < before) and (not name or name in entry.turn.names(entry.token)):
+            yield entry
 
 
 def _in_file(

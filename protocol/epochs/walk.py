@@ -1,7 +1,8 @@
-"""Walks over every object and chunk that an epoch names. An epoch restores if exactly these objects are whole.
+"""Enumerates every object and chunk that an epoch references. The epoch is restorable if these are intact.
 
-An object is yielded before it is read. So if a walk ends with an error, the caller has seen the object that is at fault. Such a walk
-is incomplete: nothing may be deleted because of it. Errors are those of `protocol.epochs.stored`. No state is read.
+An object is yielded before it is read. So if a walk ends with an error, the caller has seen the object that is at
+fault. Such a walk is incomplete: nothing may be deleted because of it. Errors are those of `protocol.epochs.stored`. No
+state is read.
 """
 
 from __future__ import annotations
@@ -41,17 +42,17 @@ class Named(NamedTuple):
 
     key: str
     digest: str
-    """Of the whole object. "": a manifest whose digest the caller did not give."""
+    """Digest of the whole object. Empty for a manifest whose digest the caller did not supply."""
     participant: str = ""
-    """"": it belongs to the whole epoch."""
+    """Empty if the object belongs to the whole epoch."""
     agent: str = ""
-    """"": it belongs to no single agent."""
+    """Empty if the object does not belong to a single agent."""
     chunk: ChunkRef | None = None
     """Set if, and only if, the object is a pack."""
 
 
 class _Unfolded:
-    """The records of the local snapshot that was walked last. The next one mostly lies on the same layers."""
+    """The merged records of the last snapshot walked. The next snapshot usually shares most of its layers."""
 
     def __init__(self) -> None:
         self._records: dict[str, bytes] = {}
@@ -60,19 +61,19 @@ class _Unfolded:
         self._files: tuple[SleeperFileRef, ...] = ()
 
     def move_to(self, objects: Sequence[SnapshotObject]) -> dict[str, bytes]:
-        """Become another snapshot. Returns its records that differ from the last one's; empty ones for those that it lacks."""
+        """Switch to another snapshot. Return the records that changed, with empty bytes for removed ones."""
         layers = objects[::-1] if objects[0].data.startswith(MAGIC) else ()
-        keys, records = {each.key for each in layers}, self._records
+        keys, records = {layer.key for layer in layers}, self._records
         before: dict[str, bytes] = {}
         while self._layers and self._layers[-1][0] not in keys:
             for agent, record in self._layers.pop()[1].items():
                 before.setdefault(agent, records.pop(agent, b""))
                 if record:
                     records[agent] = record
-        for each in layers[len(self._layers) :]:
+        for layer in layers[len(self._layers) :]:
             undo: dict[str, bytes] = {}
-            apply_layer(records, each.data, each.key, undo)
-            self._layers.append((each.key, undo))
+            apply_layer(records, layer.data, layer.key, undo)
+            self._layers.append((layer.key, undo))
             before.update({agent: old for agent, old in undo.items() if agent not in before})
         return {agent: new for agent, old in before.items() if (new := records.get(agent, b"")) != old}
 
@@ -83,7 +84,7 @@ class _Unfolded:
     def filed(
         self, files: tuple[SleeperFileRef, ...], uncovered: list[str], reader: ChunkReader
     ) -> Iterator[AgentSnapshot]:
-        """The records in its sleeper files that count, without most of those that counted in the last snapshot.
+        """Yield the live records in the sleeper files, skipping most that were live in the previous snapshot.
 
         Args:
             files: Its sleeper files.
@@ -96,13 +97,13 @@ class _Unfolded:
         if not files or (same == len(old) == len(files) and not uncovered):
             return
         views = tuple(stored_view(reader, ref) for ref in files)
-        found: Iterable[FiledAgent | None] = entries(views)
+        candidates: Iterable[FiledAgent | None] = entries(views)
         if same:
             others = entries((*views[same:], *(stored_view(reader, ref) for ref in old[same:])), records=False)
-            found = (find(views, agent) for agent in merge(sorted(uncovered), (each.agent for each in others)))
-        for each in found:
-            if each is not None and each.due is not False and each.agent not in self._records:
-                yield each.record()
+            candidates = (find(views, agent) for agent in merge(sorted(uncovered), (other.agent for other in others)))
+        for entry in candidates:
+            if entry is not None and entry.due is not False and entry.agent not in self._records:
+                yield entry.record()
 
 
 class Seen:
@@ -136,7 +137,7 @@ def walk_epoch(
         yield Named(snapshot_key(outline.table), outline.table)
     members = with_members(store, outline).members
     if seen is not None:  # each deploy may bring new names, and old ones would keep their memory
-        seen.last = {each.participant: seen.last[each.participant] for each in members if each.participant in seen.last}
+        seen.last = {row.participant: seen.last[row.participant] for row in members if row.participant in seen.last}
     for member in members:
         yield from walk_snapshot(store, member.snapshot, participant=member.participant, seen=seen)
 
@@ -150,10 +151,10 @@ def walk_snapshot(
         return
     yield Named(snapshot_key(named), named, participant)
     objects = []
-    for each in read_objects(store, named):
-        objects.append(each)
-        if each.head.below:
-            yield Named(snapshot_key(each.head.below), each.head.below, participant)
+    for layer in read_objects(store, named):
+        objects.append(layer)
+        if layer.head.below:
+            yield Named(snapshot_key(layer.head.below), layer.head.below, participant)
 
     def chunks(agent: str, refs: Iterable[ChunkRef]) -> Iterator[Named]:
         return (Named(pack_key(ref.pack), ref.pack, participant, agent, ref) for ref in refs)
@@ -161,7 +162,7 @@ def walk_snapshot(
     key, _, head = objects[0]
     for part in head.snapshot.agents:
         yield from chunks(part.id, agent_refs(part))
-    # It is taken out meanwhile, so that nothing counts as yielded if this walk does not end.
+    # Remove the cache entry during the walk, so that an interrupted walk marks nothing as seen.
     unfolded = seen.last.pop(head.snapshot.participant, None) or _Unfolded()
     changed = unfolded.move_to(objects)
     for agent, record in changed.items():

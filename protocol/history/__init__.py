@@ -1,1 +1,1 @@
-"""The history of turns: its records, the segments that hold them in a store, and how they are read and tidied."""
+"""The turn history: its records, the stored segments that hold them, and their reading and compaction."""

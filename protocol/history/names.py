@@ -1,4 +1,4 @@
-"""The keys of the history's segments. A key says which times its segment covers, so a listing tells what to read."""
+"""Store keys of history segments. A key contains its segment's time range, so a listing shows what to read."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from protocol.epochs.digests import HISTORY_PREFIX
 
 TOMBSTONES: Final = f"{HISTORY_PREFIX}forgotten/"
-"""It is listed before `TURNS`. So a listing that lacks a deleted tombstone also lacks what that has hidden."""
+"""Sorts before `TURNS`, so a listing that misses a deleted tombstone also misses the records it was hiding."""
 TURNS: Final = f"{HISTORY_PREFIX}turns/"
 _KEY: Final = re.compile(rf"{HISTORY_PREFIX}(?:forgotten|turns)/(\d{{17}})-(\d{{17}})-([0-9a-f]{{64}})")
 
@@ -29,6 +29,6 @@ def key_of(prefix: str, first: int, last: int, hashed: str) -> str:
 
 
 def segments_in(sizes: Iterable[tuple[str, int]], prefix: str = HISTORY_PREFIX) -> list[Listed]:
-    """The segments among keys with their sizes, the newest first. Files that people have put there are left out."""
-    found = ((_KEY.fullmatch(key), size) for key, size in sizes if key.startswith(prefix))
-    return sorted((Listed(int(key[1]), int(key[2]), key[0], size) for key, size in found if key), reverse=True)
+    """Parse (key, size) pairs into segments, newest first. Unrelated files are ignored."""
+    matches = ((_KEY.fullmatch(key), size) for key, size in sizes if key.startswith(prefix))
+    return sorted((Listed(int(key[1]), int(key[2]), key[0], size) for key, size in matches if key), reverse=True)

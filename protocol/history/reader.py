@@ -1,4 +1,4 @@
-"""Finds the turns of an agent or a task, in the store and among records that have not come there yet.
+"""Finds the turns of an agent or a task (all turns caused by one input), including records not yet in the store.
 
 A record may be both in a log and in the store, and is shown once. Nothing is rewritten for a rollback: a record has its
 incarnation and the last epoch cut before it, and these are compared with the epochs that later incarnations began from.
@@ -18,9 +18,9 @@ from protocol.history.segments import Edges, Segment, hash_of
 from protocol.ports import ObjectStore, side_by_side
 
 TASK_TURNS_MAX: Final = 2_000
-"""Of a larger task only the first turns are shown."""
+"""Larger tasks are truncated to this many turns."""
 _AT_ONCE: Final = 32
-"""Segments or blocks that are read side by side, before the reader looks whether it has enough."""
+"""Number of segments or blocks read in parallel before checking whether there are enough results."""
 _ATTEMPTS: Final = 5
 _T = TypeVar("_T")
 _Item = TypeVar("_Item")
@@ -31,8 +31,8 @@ Listing = Callable[[ObjectStore, str], Iterable[tuple[str, int]]]
 
 def hidden_by(tombstones: Iterable[Turn], line: Line) -> dict[str, tuple[int, int, int]]:
     """Forgotten agent -> the `Turn.order` up to which its records are gone."""
-    standing = sorted((each.order, each.message.target) for each in tombstones if not line.undone(each))
-    return {agent: order for order, agent in standing}
+    effective = sorted((record.order, record.message.target) for record in tombstones if not line.undone(record))
+    return {agent: order for order, agent in effective}
 
 
 def is_hidden(turn: Turn, hidden: dict[str, tuple[int, int, int]]) -> bool:
@@ -41,50 +41,51 @@ def is_hidden(turn: Turn, hidden: dict[str, tuple[int, int, int]]) -> bool:
 
 
 class HistoryReader:
-    """Answers one question. Its methods block, and raise `StoreError`.
+    """Runs one history query. Methods block and raise `StoreError`.
 
     Args:
-        store: Only read.
-        listing: Lists it.
-        links: What the ledger knows of rollbacks.
-        unstored: Records from participants. They must have been fetched before, or they may be in neither place.
+        store: The store to read.
+        listing: Lists the store's keys and sizes.
+        links: The rollback ancestry from the ledger.
+        unstored: Records from participants. Fetch them before reading the store, or a record that is flushed in between
+            is missed in both places.
     """
 
     def __init__(self, store: ObjectStore, listing: Listing, links: Links, unstored: Sequence[Turn] = ()) -> None:
         self._store = store
         self._listing = listing
         self._links = [links]
-        self._unstored = [each for each in unstored if each.outcome != FORGOTTEN]
-        self._tombstones = [each for each in unstored if each.outcome == FORGOTTEN]
+        self._unstored = [turn for turn in unstored if turn.outcome != FORGOTTEN]
+        self._tombstones = [turn for turn in unstored if turn.outcome == FORGOTTEN]
         self.line = Line(self._links)
-        """It knows the rollbacks since the turns that were found."""
+        """The incarnation lineage, covering all rollbacks since the returned turns."""
         self.damaged: dict[str, str] = {}
-        """Key -> what is wrong, of the segments whose turns may be missing."""
+        """Key -> error, for corrupt segments whose turns may be missing from the result."""
 
     def of_agent(self, agent: str, *, before: int, limit: int) -> tuple[list[Turn], bool]:
         """An agent's newest turns below a number (0: any), the oldest first, and whether there are older ones."""
         before = before or 1 << 63
-        found = self._retried(
-            lambda: self._find(agent, lambda each: each.message.target == agent, before, limit + 1, newest=True)
+        turns = self._retried(
+            lambda: self._find(agent, lambda turn: turn.message.target == agent, before, limit + 1, newest=True)
         )
-        return found[:limit][::-1], len(found) > limit
+        return turns[:limit][::-1], len(turns) > limit
 
     def of_task(self, origin: str) -> tuple[list[Turn], bool]:
-        """The turns that came of one input, the oldest first, and whether there are more."""
-        found = self._retried(
+        """Return the turns caused by one input, oldest first, and whether there are more."""
+        turns = self._retried(
             lambda: self._find(
-                origin, lambda each: each.message.origin == origin, 1 << 63, TASK_TURNS_MAX + 1, newest=False
+                origin, lambda turn: turn.message.origin == origin, 1 << 63, TASK_TURNS_MAX + 1, newest=False
             )
         )
-        return found[:TASK_TURNS_MAX], len(found) > TASK_TURNS_MAX
+        return turns[:TASK_TURNS_MAX], len(turns) > TASK_TURNS_MAX
 
     def edges(self) -> Edges:
-        """Who has written to whom, by kind, in all segments."""
-        found = self._retried(lambda: self._each(lambda listed: [self._open(listed).edges], self._list()[0]))
-        return sum(found, Edges())
+        """Count messages by sender kind and receiver kind, over all segments."""
+        counts = self._retried(lambda: self._each(lambda listed: [self._open(listed).edges], self._list()[0]))
+        return sum(counts, Edges())
 
     def _retried(self, read: Callable[[], _T]) -> _T:
-        """A segment is deleted once it is merged into another, which the next listing has."""
+        """Retry when compaction deletes a segment during the read. The next listing contains its replacement."""
         for _ in range(_ATTEMPTS - 1):
             try:
                 return read()
@@ -103,7 +104,7 @@ class HistoryReader:
 
     def _all_of(self, listed: Listed) -> list[Turn]:
         segment = self._open(listed)
-        return [each for block in range(len(segment.spans)) for each in segment.turns(block)]
+        return [turn for block in range(len(segment.spans)) for turn in segment.turns(block)]
 
     def _guarded(self, read: Callable[[_Item], list[_T]], item: _Item) -> list[_T]:
         try:
@@ -113,10 +114,12 @@ class HistoryReader:
             return []
 
     def _each(self, read: Callable[[_Item], list[_T]], items: Iterable[_Item]) -> list[_T]:
-        return [each for found in side_by_side(self._store, partial(self._guarded, read), items) for each in found]
+        return [
+            result for results in side_by_side(self._store, partial(self._guarded, read), items) for result in results
+        ]
 
     def _find(self, name: str, wanted: Callable[[Turn], bool], before: int, most: int, *, newest: bool) -> list[Turn]:
-        """The first so many turns from one end of the history."""
+        """Return up to `most` matching turns, starting from the newest or the oldest."""
         sign = -1 if newest else 1
 
         def nearest(first: int, last: int) -> int:
@@ -127,29 +130,29 @@ class HistoryReader:
             spans = [(block, *segment.spans[block]) for block in sorted(segment.blocks_with((hash_of(name),)))]
             return [(nearest(first, last), segment, block) for block, first, last in spans if first < before]
 
-        listed, graves = self._list()
-        tombstones = [*self._tombstones, *self._each(self._all_of, graves)]
+        listed, tombstone_segments = self._list()
+        tombstones = [*self._tombstones, *self._each(self._all_of, tombstone_segments)]
         # Those above `before` are opened, too: they know which rollbacks came later.
-        listed.sort(key=lambda each: nearest(each.first, each.last))
+        listed.sort(key=lambda segment: nearest(segment.first, segment.last))
         blocks: list[tuple[int, Segment, int]] = []
         # A record may be there twice: after a crash, the log of turns gives it again.
-        found: dict[tuple[int, str], Turn] = {}
+        matches: dict[tuple[int, str], Turn] = {}
         turns = self._unstored
         while True:
             self.line = Line(self._links)
             hidden = hidden_by(tombstones, self.line)
-            for each in turns:
-                if wanted(each) and each.number < before and each.outcome not in NOTES and not is_hidden(each, hidden):
-                    found[sign * each.number, each.message.target] = each
-            best, turns = sorted(found)[:most], []
-            reach = best[-1][0] if len(best) == most else 1 << 63
-            blocks = sorted((each for each in blocks if each[0] <= reach), key=lambda each: each[0])
+            for turn in turns:
+                if wanted(turn) and turn.number < before and turn.outcome not in NOTES and not is_hidden(turn, hidden):
+                    matches[sign * turn.number, turn.message.target] = turn
+            best, turns = sorted(matches)[:most], []
+            cutoff = best[-1][0] if len(best) == most else 1 << 63
+            blocks = sorted((block for block in blocks if block[0] <= cutoff), key=lambda block: block[0])
             next_segment = nearest(listed[0].first, listed[0].last) if listed else 1 << 64
             if blocks and blocks[0][0] <= next_segment:
-                turns = self._each(lambda each: list(filter(wanted, each[1].turns(each[2]))), blocks[:_AT_ONCE])
+                turns = self._each(lambda block: list(filter(wanted, block[1].turns(block[2]))), blocks[:_AT_ONCE])
                 del blocks[:_AT_ONCE]
-            elif next_segment <= reach:
+            elif next_segment <= cutoff:
                 blocks += self._each(blocks_of, listed[:_AT_ONCE])
                 del listed[:_AT_ONCE]
             else:
-                return [found[each] for each in best]
+                return [matches[key] for key in best]

@@ -1,4 +1,4 @@
-"""What the history keeps of a turn, and how one tells that a rollback has undone it. Pure."""
+"""The history record of a turn, and the test for whether a rollback has undone it. No I/O."""
 
 # No postponed annotations here: msgspec would compile each of them at every start.
 
@@ -18,19 +18,19 @@ COMMITTED: Final = "committed"
 WAITING: Final = "waiting"
 RUNNING: Final = "running"
 NOTES: Final = frozenset({WAITING, RUNNING})
-"""The outcomes of *notes*, which tell the list of tasks of a turn that has not ended: it waits for a person, or it does not."""
+"""Outcomes of *notes*: progress records that show an unfinished turn in the task list. `WAITING` needs a person."""
 RETRIED: Final = "retried"
 DROPPED: Final = "dropped"
-"""Outcomes of records that are no turns: somebody has decided about a message that had failed."""
+"""Outcomes that record an operator's decision about a failed message, rather than a turn."""
 UNDONE: Final = "undone"
 REDONE: Final = "redone"
-"""Outcomes of records that are no turns either: an undo has taken the message's turns back, or a redo has returned them."""
+"""Outcomes that record an undo or redo of a message's turns."""
 FILES: Final = "files"
 """The outcome of a record that says which files of a workspace were replaced or left alone. It changes no state."""
 FORGOTTEN: Final = "forgotten"
-"""The outcome of a tombstone: a record which says that all earlier ones of its agent are to go."""
+"""The outcome of a tombstone, which marks all earlier records of its agent for deletion."""
 TAG: Final = 40
-"""No record of the log of turns has this tag, so a `Turn` lies there as it is."""
+"""Distinct from all other turn log tags, so a `Turn` can be logged without a wrapper."""
 
 Links: TypeAlias = dict[int, tuple[int, int]]
 """Incarnation -> the incarnation and the epoch that it began from; (0, 0): from the start."""
@@ -47,7 +47,7 @@ class Step(msgspec.Struct, array_like=True, gc=False):
     """Nanoseconds since 1970; 0: not known."""
     ended: int
     arguments: str
-    """For people."""
+    """Formatted for display."""
     result: bytes
     reason: str
     """Why it has failed. If it is done: notes (`protocol.epochs.journal.note_in`)."""
@@ -71,7 +71,7 @@ class Turn(msgspec.Struct, array_like=True, tag=TAG, gc=False):
     """One record. Append-only."""
 
     number: int
-    """Its end in microseconds since 1970, raised if need be to be above that of the participant's record before."""
+    """End time in microseconds since 1970, increased if necessary to be strictly monotonic per participant."""
     took: int
     """Nanoseconds."""
     incarnation: int
@@ -82,7 +82,7 @@ class Turn(msgspec.Struct, array_like=True, tag=TAG, gc=False):
     reason: str
     attempt: int
     fields: list[str] | None = None
-    """That have changed. Only a log of turns finds that out."""
+    """The state fields that changed. Known only with a turn log."""
     steps: list[Step] = []
     sends: list[Envelope] = []
     timers: list[tuple[int, Envelope]] = []
@@ -94,14 +94,14 @@ class Turn(msgspec.Struct, array_like=True, tag=TAG, gc=False):
     by: str = ""
     """Who has decided on the outcome."""
     first_name: str = ""
-    """Of its agent, if a restore has renamed that."""
+    """The agent's original name, if a restore renamed it."""
     parked: bool = False
     """It is open, and waits for a decision."""
 
     @property
     def began(self) -> int:
         """When its last attempt began, or an earlier one of its steps. Nanoseconds since 1970."""
-        return min([self.number * 1000 - self.took, *(each.began for each in self.steps if each.began)])
+        return min([self.number * 1000 - self.took, *(step.began for step in self.steps if step.began)])
 
     @property
     def order(self) -> tuple[int, int, int]:
@@ -135,7 +135,7 @@ def step_of(entry: FinishedStep, answered: Mapping[bytes, int]) -> Step:
 
 
 def followed(before: Step | None, now: Step) -> Step:
-    """One step, from what was known of it and what has become of it since."""
+    """Merge a step's earlier record with its latest state."""
     if before is None:
         return now
     course = now.course or before.course
@@ -147,15 +147,15 @@ def followed(before: Step | None, now: Step) -> Step:
 
 def note_of(turn: Turn, outcome: str, number: int, steps: list[Step]) -> Turn:
     """A note of an open turn. Of its message it keeps only what the list of tasks shows."""
-    labels = tuple(each for each in turn.message.headers if each[0].startswith(LABEL))
+    labels = tuple(header for header in turn.message.headers if header[0].startswith(LABEL))
     message = replace(turn.message, body=encode_turn(None), headers=labels)
     took = max(0, number * 1000 - turn.began)
     return replace(turn, number=number, took=took, message=message, outcome=outcome, steps=steps)
 
 
 def as_note(turn: Turn) -> Turn:
-    """The note for a record with the outcome ``open``. It has the time of its beginning, which stays the same."""
-    needed = [x for x in turn.steps if x.state == "open" and (x.kind == "question" or x.in_doubt)]
+    """Convert an ``open`` record to a note, numbered by the turn's start time so that the number is stable."""
+    needed = [step for step in turn.steps if step.state == "open" and (step.kind == "question" or step.in_doubt)]
     return note_of(turn, WAITING if needed or turn.parked else RUNNING, turn.number - turn.took // 1000, needed[:1])
 
 
@@ -164,17 +164,22 @@ def mapped(turn: Turn, value: Callable[[bytes], bytes], text: Callable[[str], st
 
     def message(envelope: Envelope) -> Envelope:
         if envelope.type != ANSWER_TYPE:
-            headers = tuple((name, each if name.startswith(LABEL) else text(each)) for name, each in envelope.headers)
+            headers = tuple(
+                (name, content if name.startswith(LABEL) else text(content)) for name, content in envelope.headers
+            )
             return replace(envelope, body=value(envelope.body), headers=headers)
         answer = decode_answer(envelope.body)
         kept = replace(answer, value=answer.value and value(answer.value), error=b"")
         return replace(envelope, body=encode_turn(kept))
 
-    def step(each: Step) -> Step:
-        reason = each.reason if each.state == "done" and each.kind != CALL else each.reason and text(each.reason)
-        result = each.result and value(each.result)
-        arguments, failed_with = each.arguments and text(each.arguments), each.failed_with and text(each.failed_with)
-        return replace(each, arguments=arguments, result=result, reason=reason, failed_with=failed_with)
+    def step(entry: Step) -> Step:
+        reason = entry.reason if entry.state == "done" and entry.kind != CALL else entry.reason and text(entry.reason)
+        result = entry.result and value(entry.result)
+        arguments, failed_with = (
+            entry.arguments and text(entry.arguments),
+            entry.failed_with and text(entry.failed_with),
+        )
+        return replace(entry, arguments=arguments, result=result, reason=reason, failed_with=failed_with)
 
     return replace(
         turn,
@@ -182,7 +187,7 @@ def mapped(turn: Turn, value: Callable[[bytes], bytes], text: Callable[[str], st
         reason=turn.reason and text(turn.reason),
         steps=list(map(step, turn.steps)),
         sends=list(map(message, turn.sends)),
-        timers=[(delay, message(each)) for delay, each in turn.timers],
+        timers=[(delay, message(timer)) for delay, timer in turn.timers],
         outputs=[(identity, sink, value(payload)) for identity, sink, payload in turn.outputs],
     )
 
@@ -195,15 +200,15 @@ def without_type(result: object) -> object:
 
 
 def left_out(value: bytes) -> bytes:
-    """What stands in place of a value that is not kept."""
+    """Return the placeholder for an omitted value."""
     return encode_turn({"left_out_bytes": len(value)})
 
 
 class Line:
-    """The incarnations that the newest one comes from, each up to an epoch."""
+    """The lineage of the newest incarnation: its ancestors, each with the epoch that was restored from it."""
 
     def __init__(self, links: Iterable[Links]) -> None:
-        known = {incarnation: base for each in links for incarnation, base in each.items()}
+        known = {incarnation: base for mapping in links for incarnation, base in mapping.items()}
         self.newest = self._oldest = max(known, default=0)
         self._until: dict[int, int] = {}
         while self._oldest in known and known[self._oldest][0] < self._oldest:
@@ -215,5 +220,5 @@ class Line:
         return self.has_undone(turn.incarnation, turn.after)
 
     def has_undone(self, incarnation: int, after: int) -> bool:
-        """The same for all turns of an incarnation that came after this epoch."""
+        """Whether a rollback has undone the turns of this incarnation after epoch `after`."""
         return self._oldest <= incarnation < self.newest and self._until.get(incarnation, 0) <= after

@@ -1,8 +1,11 @@
-"""The objects that hold the history. `docs/design/objects.md` has their bytes.
+"""The stored objects of the turn history. `docs/design/objects.md` specifies the byte layout.
 
-A *block* is up to some hundred records, compressed together. A *segment* is blocks with an index, which leads from an
-agent or an origin to the blocks that have it. So a reader needs three requests for a segment of any size, and segments
-are merged without a look at their records.
+A *block* is up to a few hundred turn records, compressed together. A *segment* is a list of blocks plus an index from
+agent or *origin* (the input that caused a turn) to blocks. A lookup thus takes three requests for a segment of any
+size, and segments can be merged without decoding records.
+
+A segment also stores *links*, the incarnation and epoch that each rollback restored. Readers use them to identify
+undone turns.
 """
 
 from __future__ import annotations
@@ -52,14 +55,14 @@ Edges = Counter[tuple[str, str]]
 
 
 class Block(NamedTuple):
-    """Some records, with what the index is to know of them."""
+    """A batch of compressed records, with its index metadata."""
 
     data: bytes
     first: int
     """The lowest `Turn.number`."""
     last: int
     hashes: Sequence[int]
-    """Of its agents and origins."""
+    """Hashes of its agents and origins."""
     edges: Edges
     summary: bytes
     """Compressed; empty: it has none."""
@@ -73,7 +76,7 @@ class _Head(msgspec.Struct):
     links: Links
     edges: list[tuple[str, str, int]]
     summaries: list[int] = []
-    """Bytes of each block's."""
+    """Size in bytes of each block's summary."""
 
 
 _encode: Final = msgspec.msgpack.Encoder().encode
@@ -82,13 +85,13 @@ _decode_page: Final = msgspec.msgpack.Decoder(list[int]).decode
 
 
 def hash_of(name: str) -> int:
-    """Of an agent or an origin. Equal hashes only cost a reader one more block."""
+    """Hash an agent id or origin. A collision only costs the reader an extra block."""
     return crc32(name.encode(errors="replace"))
 
 
 def edges_of(turns: Iterable[Turn]) -> Edges:
-    """Who has written to whom. What an agent sends to itself does not count."""
-    edges, messages = Edges(), [each.message for each in turns if each.outcome not in _NO_TURNS]
+    """Count messages by sender kind and receiver kind, excluding those that an agent sends to itself."""
+    edges, messages = Edges(), [turn.message for turn in turns if turn.outcome not in _NO_TURNS]
     for (source, target), count in Counter(map(attrgetter("source", "target"), messages)).items():
         if source != target:
             edges[source.partition("/")[0], target.partition("/")[0]] += count
@@ -111,8 +114,8 @@ class OpenBlock:
         return self.bytes >= BLOCK_BYTES or len(self.records) >= BLOCK_TURNS
 
     def sealed(self) -> Block:
-        """What it has now, which must be something."""
-        turns, numbers = self.turns, [each.number for each in self.turns]
+        """Compress the collected records into a block. There must be at least one."""
+        turns, numbers = self.turns, [turn.number for turn in self.turns]
         names = {*map(attrgetter("message.target"), turns), *map(attrgetter("message.origin"), turns)} - {""}
         data = _frame(b"".join((struct.pack(">BI", 0xDD, len(self.records)), *self.records)))  # a msgpack array
         summary = _frame(_encode(summary_of(turns)))
@@ -123,17 +126,17 @@ def read_whole(store: ObjectStore, key: str) -> bytes:
     """A segment's bytes, checked against its key. Raises `StoreError`."""
     data = store.get(key, size_max=SEGMENT_BYTES_MAX)
     if not key.endswith(digest(data).removeprefix(DIGEST_PREFIX)):
-        raise ObjectCorrupt("get", key, "its bytes are not those of its name, so turns are missing from the history")
+        raise ObjectCorrupt("get", key, "its checksum does not match its name, so turns are missing from the history")
     return data
 
 
 def put_segment(store: ObjectStore, key: str, data: bytes) -> None:
-    """Store a segment. Its key names its bytes, so other bytes there are damage, and are replaced. Raises `StoreError`."""
+    """Store a segment, replacing a corrupt copy under its content-addressed key. Raises `StoreError`."""
     try:
         store.put(key, data)
     except ObjectConflict:
         store.replace(key, data)
-        store.put(key, data)  # finds a store that said yes and did nothing
+        store.put(key, data)  # detects a store that silently ignored the replacement
 
 
 def turns_in(data: bytes, key: str = "history") -> list[Turn]:
@@ -143,7 +146,7 @@ def turns_in(data: bytes, key: str = "history") -> list[Turn]:
 
 def encode_segment(prefix: str, blocks: Sequence[Block], links: Links) -> tuple[str, bytes]:
     """The key and the bytes of a segment."""
-    entries = sorted([each << 32 | number for number, block in enumerate(blocks) for each in block.hashes])
+    entries = sorted([hashed << 32 | number for number, block in enumerate(blocks) for hashed in block.hashes])
     pages = {
         entries[at]: _frame(_encode(entries[at : at + _PAGE_ENTRIES])) for at in range(0, len(entries), _PAGE_ENTRIES)
     }
@@ -158,7 +161,7 @@ def encode_segment(prefix: str, blocks: Sequence[Block], links: Links) -> tuple[
         [len(block.summary) for block in blocks],
     )
     start = _frame(_encode(head))
-    parts = *pages.values(), *(each.data for each in blocks), *(each.summary for each in blocks)
+    parts = *pages.values(), *(block.data for block in blocks), *(block.summary for block in blocks)
     data = b"".join((_START.pack(_MAGIC, FORMAT, len(start)), start, *parts))
     first, last = min(block.first for block in blocks), max(block.last for block in blocks)
     return key_of(prefix, first, last, digest(data).removeprefix(DIGEST_PREFIX)), data
@@ -181,7 +184,7 @@ class Segment:
             self._start = store.get_range(self.key, 0, _READ_AT_ONCE // 2)
         magic, version, size = _START.unpack_from(self._start.ljust(_START.size))
         if magic != _MAGIC:
-            raise ObjectCorrupt("get", self.key, "it is no segment of a history")
+            raise ObjectCorrupt("get", self.key, "it is not a history segment")
         if not 1 <= version <= FORMAT:
             raise UnsupportedVersion(
                 f"{self.key} has format version {version}; this build reads up to version {FORMAT}"
@@ -190,20 +193,19 @@ class Segment:
         self.links = head.links
         self.edges = Edges({(source, target): count for source, target, count in head.edges})
         self.spans = [(first, last) for _, first, last in head.blocks]
-        """Of each block."""
-        # Only the whole segment can be checked against its key. This finds the bytes of another one without that.
-        if (min(self.spans, default=(0,))[0], max((last for _, last in self.spans), default=0)) != (
-            listed.first,
-            listed.last,
-        ):
+        """The first and last record number of each block."""
+        # Verifying the hash needs the whole segment. Comparing time ranges detects a swapped segment without it.
+        oldest = min(self.spans, default=(0,))[0]
+        newest = max((last for _, last in self.spans), default=0)
+        if (oldest, newest) != (listed.first, listed.last):
             raise ObjectCorrupt(
                 "get", self.key, "it has the bytes of another segment, so turns are missing from the history"
             )
         self._firsts = [first for _, first in head.pages]
-        self._offsets = list(accumulate((each[0] for each in (*head.pages, *head.blocks)), initial=_START.size + size))
+        self._offsets = list(accumulate((part[0] for part in (*head.pages, *head.blocks)), initial=_START.size + size))
         self._summary_at = list(accumulate(head.summaries or [0] * len(self.spans), initial=0))
         if len(self._summary_at) != len(self.spans) + 1:
-            raise ObjectCorrupt("get", self.key, "its summaries are not those of its blocks")
+            raise ObjectCorrupt("get", self.key, "its summaries do not match its blocks")
         self._summaries = b""
 
     def _read(self, offset: int, length: int) -> bytes:
@@ -215,21 +217,21 @@ class Segment:
         return self._read(self._offsets[number], self._offsets[number + 1] - self._offsets[number])
 
     def entries(self, page: int) -> list[int]:
-        """Of one page of the index."""
+        """Return the entries of one index page."""
         return _decoded(_decode_page, self._part(page), self.key)
 
     def blocks_with(self, hashes: Iterable[int]) -> set[int]:
         """The numbers of the blocks that have any of these hashes."""
-        found: set[int] = set()
+        blocks: set[int] = set()
         pages: dict[int, list[int]] = {}
-        for each in hashes:
-            low, high = each << 32, (each + 1) << 32
+        for hashed in hashes:
+            low, high = hashed << 32, (hashed + 1) << 32
             for page in range(max(0, bisect_right(self._firsts, low) - 1), bisect_left(self._firsts, high)):
                 entries = pages[page] = pages.get(page) or self.entries(page)
-                found.update(entry - low for entry in entries[bisect_left(entries, low) : bisect_left(entries, high)])
-        if max(found, default=0) >= len(self.spans):
+                blocks.update(entry - low for entry in entries[bisect_left(entries, low) : bisect_left(entries, high)])
+        if max(blocks, default=0) >= len(self.spans):
             raise ObjectCorrupt("get", self.key, "its index names a block that it does not have")
-        return found
+        return blocks
 
     def turns(self, block: int) -> list[Turn]:
         """The records of one block."""
@@ -241,12 +243,12 @@ class Segment:
         return self._summaries[self._summary_at[block] : self._summary_at[block + 1]]
 
     def summary(self, block: int) -> Summary | None:
-        """Of one block; None: it has none. One request reads those of all blocks."""
+        """Return a block's summary, or None. The first call fetches all summaries in one request."""
         data = self._summary(block)
         return _decoded(decode_summary, data, self.key) if data else None
 
     def blocks(self) -> list[Block]:
-        """All of them, to be written into another segment. They have no edges: only the segment has."""
+        """Return all blocks, for merging. Their `edges` are empty, because counts are stored only per segment."""
         hashes: dict[int, list[int]] = {number: [] for number in range(len(self.spans))}
         for page in range(len(self._firsts)):
             for entry in self.entries(page):
@@ -269,4 +271,4 @@ def _decoded(decode: Callable[[bytes], _T], frame: bytes, key: str) -> _T:
             return decode(data)
     except (zstd.ZstdError, msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise ObjectCorrupt("get", key, f"a part of it is damaged: {error}") from None
-    raise ObjectCorrupt("get", key, "a part of it is cut off")
+    raise ObjectCorrupt("get", key, "a part of it is truncated")

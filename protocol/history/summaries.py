@@ -1,7 +1,8 @@
-"""What the list of tasks needs to know of a block of records, so that it need not read them. Pure.
+"""Per-block summaries of history records, so that tasks can be listed without decoding the records. No I/O.
 
-Each record says how one turn stands. If that is anything but done, the summary has a *mark* for the turn. A later record
-of the turn replaces the mark, or takes it away. A task has the states of its marks, and is done if it has none.
+A task is all turns caused by one input. Each record gives the state of one turn. For any state but done, the summary
+has a *mark* for that turn; a later record replaces or removes it. A task has the states of its marks, and is done if it
+has none.
 """
 
 # No postponed annotations here: msgspec would compile each of them at every start.
@@ -23,7 +24,7 @@ from protocol.history.records import COMMITTED, FILES, REDONE, RETRIED, RUNNING,
 FAILED: Final = "failed"
 DONE: Final = "done"
 STATES: Final = (FAILED, WAITING, RUNNING, CANCELLED, UNDONE, DONE)
-"""A task that has several is shown with the first."""
+"""In priority order: a task in several states is shown with the first."""
 INPUT: Final = ""
 """The facet of the tasks whose input has a record in the block."""
 
@@ -43,10 +44,10 @@ class Mark(msgspec.Struct, array_like=True, gc=False, order=True):
 
 
 class Summary(msgspec.Struct, array_like=True, gc=False):
-    """Of some records. Its large parts stay encoded, since most questions need only one of them. Append-only."""
+    """The summary of a block. Large fields stay encoded, since most queries need one. Fields may only be appended."""
 
     newest: list[Order]
-    """Of each incarnation, the oldest first."""
+    """The newest record's order in each incarnation, oldest incarnation first."""
     tasks: bytes
     """Token -> the number of its last record."""
     facets: bytes
@@ -67,16 +68,16 @@ _order: Final = attrgetter("incarnation", "after", "number")
 
 
 def turn_key(turn: Turn) -> int:
-    """56 bits for a turn. Inputs with one token have one id, so the agent counts too."""
+    """Return a 56-bit key for a turn. It includes the agent, since inputs with one idempotency key share an id."""
     key = int.from_bytes(turn.message.turn_id[-7:]) ^ crc32((turn.first_name or turn.message.target).encode())
-    return key ^ (turn.outcome in {UNDONE, REDONE})  # after a redo, the turn stands as it did before
+    return key ^ (turn.outcome in {UNDONE, REDONE})  # a separate key, so a redo restores the old state
 
 
 def state_of(turn: Turn) -> str:
-    """What a record says of its turn."""
+    """Return the turn state that a record implies."""
     outcome, message = turn.outcome, turn.message
     if outcome == COMMITTED or (outcome in {CANCELLED, REJECTED} and message.is_call and message.source != OUTSIDE):
-        return DONE  # the turn of its caller says what has come of that
+        return DONE  # the caller's turn determines the effect on the task
     if outcome == REDONE:
         return DONE
     if outcome in {RETRIED, SETTLED}:
@@ -85,9 +86,9 @@ def state_of(turn: Turn) -> str:
 
 
 def state_of_task(turns: Iterable[Turn]) -> str:
-    """From all its records that stand, with those of its open turns."""
+    """Derive a task's state from its records that were not rolled back, including those of open turns."""
     states: dict[int, str] = {}
-    for turn in sorted(turns, key=lambda each: (each.outcome == "open", each.order)):
+    for turn in sorted(turns, key=lambda record: (record.outcome == "open", record.order)):
         if turn.outcome == FILES:
             continue
         if turn.outcome != "open":
@@ -98,7 +99,7 @@ def state_of_task(turns: Iterable[Turn]) -> str:
 
 
 def summary_of(turns: Iterable[Turn]) -> Summary:
-    """Records that belong to no task are left out."""
+    """Summarize records, ignoring those that belong to no task."""
     newest: dict[int, Turn] = {}
     tasks: dict[str, int] = {}
     facets: defaultdict[str, set[str]] = defaultdict(set)
@@ -121,7 +122,7 @@ def summary_of(turns: Iterable[Turn]) -> Summary:
         for key, turn in last.items()
         if turn.outcome != COMMITTED and (state := state_of(turn)) != DONE
     }
-    index = {task: at for at, task in enumerate(tasks)}
+    index = {task: position for position, task in enumerate(tasks)}
     return Summary(
         list(map(_order, newest.values())),
         encode(tasks),

@@ -1,7 +1,8 @@
-"""Finds a page of tasks, from the summaries of blocks. Records are read only for the rows of that page.
+"""Lists tasks (all turns caused by one input) from block summaries. Records are read only for the page's rows.
 
-A stored summary is used if all records of its block count. Otherwise it is made anew from those that do: after a rollback,
-for a forgotten agent, and at the end of the time that is asked for.
+A stored summary is used if all records of its block still apply. Otherwise it is rebuilt from those that do: after a
+rollback, for a deleted agent, and at the end of the requested time range. A summary has a *mark* for every turn that is
+not done.
 """
 
 from __future__ import annotations
@@ -35,11 +36,11 @@ from protocol.history.summaries import (
 
 NO_END: Final = 1 << 63
 _LOOKED_UP_MAX: Final = 1_000
-"""For more tasks, the whole index would be read, and would lead to most blocks."""
+"""Above this many tasks, an index lookup would read the whole index and match most blocks anyway."""
 
 
 class Wanted(msgspec.Struct, frozen=True, kw_only=True):
-    """Which tasks. Times are as `Turn.number`."""
+    """A task query. Times are in microseconds since 1970, like `Turn.number`."""
 
     state: str = ""
     kind: str = ""
@@ -48,7 +49,7 @@ class Wanted(msgspec.Struct, frozen=True, kw_only=True):
     since: int = 0
     until: int = NO_END
     before: tuple[int, int] = (NO_END, 0)
-    """The `Found.place` of the last row of the page before."""
+    """Cursor: the `Found.place` of the previous page's last row."""
     limit: int = 50
 
 
@@ -57,7 +58,7 @@ class Found(NamedTuple):
 
     token: str
     place: tuple[int, int]
-    """The number of its last record in the wanted time, and the hash of its token."""
+    """Sort key: the number of its last record in the time range, and the hash of its token."""
     state: str
     first: Turn
     """The oldest record of its input, or else its oldest one."""
@@ -66,7 +67,7 @@ class Found(NamedTuple):
 
 
 class _Block:
-    """The records of a block that count."""
+    """Lazy access to a block's live records and their summary."""
 
     def __init__(
         self, span: tuple[int, int], turns: Callable[[], list[Turn]], stored: Callable[[], Summary | None] | None = None
@@ -87,7 +88,7 @@ class _Block:
 
 
 def _block_of(turns: list[Turn]) -> _Block:
-    numbers = [each.number for each in turns] or [0]
+    numbers = [turn.number for turn in turns] or [0]
     return _Block((min(numbers), max(numbers)), lambda: turns)
 
 
@@ -96,8 +97,8 @@ class TaskReader(HistoryReader):
         """Tasks, the one with the newest record first, and whether there are more.
 
         Args:
-            wanted: Which.
-            present: Notes of the messages that are not handled at this moment. They say more than older notes.
+            wanted: The query.
+            present: Progress records of the currently unhandled messages. They override stored ones.
         """
         return self._retried(lambda: self._page(wanted, _block_of([*present])))
 
@@ -106,11 +107,14 @@ class TaskReader(HistoryReader):
         everything = [unstored, *(block for blocks in stored.values() for block in blocks)]
 
         def blocks_of(tasks: Collection[str] | None) -> list[_Block]:
-            """At least those that have any of these."""
+            """Return a superset of the blocks that contain any of these tasks."""
             if tasks is None or len(tasks) > _LOOKED_UP_MAX:
                 return everything
             hashes = set(map(hash_of, tasks))
-            return [unstored, *self._each(lambda each: [stored[each][at] for at in each.blocks_with(hashes)], stored)]
+            return [
+                unstored,
+                *self._each(lambda segment: [stored[segment][at] for at in segment.blocks_with(hashes)], stored),
+            ]
 
         only: set[str] | None = None
         never: set[str] = set()
@@ -118,79 +122,81 @@ class TaskReader(HistoryReader):
         # A task that has failed in one place may still need a person in another.
         if wanted.state and wanted.state != WAITING:
             rank = STATES.index(wanted.state)
-            never = {each.task for each in marks if each.state < rank}
+            never = {mark.task for mark in marks if mark.state < rank}
         if wanted.state and wanted.state != DONE:
-            only = {each.task for each in marks if STATES[each.state] == wanted.state}
-        near = blocks_of(only)
+            only = {mark.task for mark in marks if STATES[mark.state] == wanted.state}
+        candidates = blocks_of(only)
         for facet in filter(None, (*(f"{name}={value}" for name, value in wanted.labels.items()), wanted.kind)):
-            having = chain.from_iterable(block.having(facet) for block in (present, *near))
+            having = chain.from_iterable(block.having(facet) for block in (present, *candidates))
             only = set(having) if only is None else only.intersection(having)
-            near = blocks_of(only) if near is everything else near
+            candidates = blocks_of(only) if candidates is everything else candidates
         if only is not None:
             only, never = only - never, set()
-        found = dict(islice(_newest_first([present, *near], wanted, only, never), wanted.limit + 1))
-        places = dict(islice(found.items(), wanted.limit))
-        near = blocks_of(places) if near is everything else near
-        marks = [x for x in (marks if wanted.state else _marks(near, present)) if x.task in places]
-        marks = [each for each in marks if wanted.state in {"", STATES[each.state]}]
-        return self._rows(places, marks, [*near, present]), len(found) > wanted.limit
+        matches = dict(islice(_newest_first([present, *candidates], wanted, only, never), wanted.limit + 1))
+        sort_keys = dict(islice(matches.items(), wanted.limit))
+        candidates = blocks_of(sort_keys) if candidates is everything else candidates
+        marks = [mark for mark in (marks if wanted.state else _marks(candidates, present)) if mark.task in sort_keys]
+        marks = [mark for mark in marks if wanted.state in {"", STATES[mark.state]}]
+        return self._rows(sort_keys, marks, [*candidates, present]), len(matches) > wanted.limit
 
     def _blocks(self) -> tuple[dict[Segment, list[_Block]], _Block]:
-        listed, graves = self._list()
-        tombstones = [*self._tombstones, *self._each(self._all_of, graves)]
-        segments = self._each(lambda each: [self._open(each)], listed)
+        listed, tombstone_segments = self._list()
+        tombstones = [*self._tombstones, *self._each(self._all_of, tombstone_segments)]
+        segments = self._each(lambda entry: [self._open(entry)], listed)
         self.line = line = Line(self._links)
         hidden = hidden_by(tombstones, line)
         hashes = set(map(hash_of, hidden))
 
         def counting(turns: Iterable[Turn]) -> list[Turn]:
-            return [each for each in turns if not (line.undone(each) or is_hidden(each, hidden))]
+            return [turn for turn in turns if not (line.undone(turn) or is_hidden(turn, hidden))]
 
         def turns(segment: Segment, block: int) -> list[Turn]:
             return counting(self._guarded(segment.turns, block))
 
         def summary(segment: Segment, block: int) -> Summary | None:
             found = next(iter(self._guarded(lambda at: [segment.summary(at)], block)), None)
-            return None if found is None or any(line.has_undone(*each[:2]) for each in found.newest) else found
+            return None if found is None or any(line.has_undone(*order[:2]) for order in found.newest) else found
 
         def blocks(segment: Segment) -> list[tuple[Segment, list[_Block]]]:
             stale = segment.blocks_with(hashes)
-            found = [
+            views = [
                 _Block(span, partial(turns, segment, at), None if at in stale else partial(summary, segment, at))
                 for at, span in enumerate(segment.spans)
             ]
-            return [(segment, found)]
+            return [(segment, views)]
 
         return dict(self._each(blocks, segments)), _block_of(counting(self._unstored))
 
-    def _rows(self, places: dict[str, tuple[int, int]], marks: list[Mark], near: list[_Block]) -> list[Found]:
-        """A task may have records in each block, so only those of its beginning and of its mark are read."""
-        shown = {each.task: each for each in sorted(marks, key=lambda each: (-each.state, each.number))}
+    def _rows(self, sort_keys: dict[str, tuple[int, int]], marks: list[Mark], candidates: list[_Block]) -> list[Found]:
+        """Build the rows. A task may span all blocks, so only the blocks with its start and its mark are read."""
+        shown = {item.task: item for item in sorted(marks, key=lambda item: (-item.state, item.number))}
         begins: dict[str, _Block] = {}
         inputs: dict[str, _Block] = {}
         causes: list[_Block] = []
-        for block in sorted(near, key=lambda each: -each.first):
-            here = places.keys() & decode_tasks(block.summary.tasks).keys()
+        for block in sorted(candidates, key=lambda block: -block.first):
+            here = sort_keys.keys() & decode_tasks(block.summary.tasks).keys()
             begins |= dict.fromkeys(here, block)
             inputs |= dict.fromkeys(here.intersection(block.having(INPUT)), block)
             if any(block.first <= shown[task].number <= block.last for task in here & shown.keys()):
                 causes.append(block)
-        records: dict[str, list[Turn]] = {task: [] for task in places}
+        records: dict[str, list[Turn]] = {task: [] for task in sort_keys}
         needed = dict.fromkeys((*(begins | inputs).values(), *causes))
-        for turn in self._each(lambda block: [x for x in block.turns() if x.message.origin in places], needed):
+        for turn in self._each(
+            lambda block: [record for record in block.turns() if record.message.origin in sort_keys], needed
+        ):
             records[turn.message.origin].append(turn)
         rows = []
         for task, turns in records.items():
             mark = shown.get(task)
             if turns:  # else its block is damaged, and the answer says so
-                first = min(turns, key=lambda each: (each.message.source != OUTSIDE, each.number))
-                cause = next((each for each in turns if mark and each.number == mark.number), None)
-                rows.append(Found(task, places[task], STATES[mark.state] if mark else DONE, first, cause))
+                first = min(turns, key=lambda record: (record.message.source != OUTSIDE, record.number))
+                cause = next((record for record in turns if mark and record.number == mark.number), None)
+                rows.append(Found(task, sort_keys[task], STATES[mark.state] if mark else DONE, first, cause))
         return rows
 
 
 def _marks(blocks: list[_Block], present: _Block) -> list[Mark]:
-    """Those that nothing has replaced or taken away. Blocks overlap in time, so their order must not matter."""
+    """Return the marks still in effect. Blocks overlap in time, so the result must not depend on their order."""
     marks: dict[int, Mark] = {}
     for block in blocks:
         own = decode_marks(block.summary.marks)
@@ -212,19 +218,22 @@ def _marks(blocks: list[_Block], present: _Block) -> list[Mark]:
 def _newest_first(
     blocks: list[_Block], wanted: Wanted, only: set[str] | None, never: set[str]
 ) -> Iterator[tuple[str, tuple[int, int]]]:
-    """Each wanted task with its place. Those that have had their place are added to `never`."""
-    blocks = sorted((x for x in blocks if x.last >= wanted.since and x.first <= wanted.until), key=lambda x: x.last)
-    coming: list[tuple[int, int, str]] = []
+    """Yield matching tasks with their sort keys, newest first. Visited tasks are added to `never`."""
+    blocks = sorted(
+        (block for block in blocks if block.last >= wanted.since and block.first <= wanted.until),
+        key=lambda block: block.last,
+    )
+    heap: list[tuple[int, int, str]] = []
     prefix = wanted.prefix.encode(errors="replace")
-    while (blocks or coming) and (only is None or len(never) < len(only)):
-        if coming and (not blocks or -coming[0][0] > blocks[-1].last):
-            number, hashed, task = heapq.heappop(coming)
+    while (blocks or heap) and (only is None or len(never) < len(only)):
+        if heap and (not blocks or -heap[0][0] > blocks[-1].last):
+            number, hashed, task = heapq.heappop(heap)
             if task not in never and wanted.since <= -number and (-number, -hashed) < wanted.before:
                 yield task, (-number, -hashed)
             never.add(task)
             continue
         if (block := blocks.pop()).last > wanted.until:
-            block = _block_of([each for each in block.turns() if each.number <= wanted.until])
+            block = _block_of([turn for turn in block.turns() if turn.number <= wanted.until])
         if prefix not in block.summary.tasks:
             continue
         tasks = decode_tasks(block.summary.tasks)
@@ -234,4 +243,4 @@ def _newest_first(
             continue
         for task in new:
             if task.startswith(wanted.prefix):
-                heapq.heappush(coming, (-tasks[task], -hash_of(task), task))
+                heapq.heappush(heap, (-tasks[task], -hash_of(task), task))

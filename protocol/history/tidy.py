@@ -1,7 +1,7 @@
-"""Keeps the history in a store small: deletes what is too old or forgotten, and merges small segments.
+"""History compaction: deletes expired records and those of deleted agents, and merges small segments.
 
-A new segment is written before those that it replaces are deleted, and a tombstone is deleted after all that it hides.
-So the work may end at any point. It then leaves some records twice, which readers show once.
+A new segment is written before the ones it replaces are deleted, and a tombstone is deleted after everything it hides.
+A crash at any point therefore only leaves duplicate records, which readers deduplicate.
 """
 
 from __future__ import annotations
@@ -32,28 +32,28 @@ from protocol.limits import KIB, MIB
 from protocol.ports import ObjectStore
 
 MERGED_AT: Final = 8
-"""So many segments of about one size become one."""
+"""Segments of similar size are merged once there are this many."""
 FULL_BYTES: Final = 4 * MIB
 """A segment of this size is not merged any more. Merging holds the GIL for a time that grows with the size."""
 _THIN_BYTES: Final = 2 * KIB
 """The records of smaller blocks are put together, which compresses them and keeps the head short."""
 _PURGED_AFTER_US: Final = 600_000_000
 _TOMBSTONES_MAX: Final = 32
-"""To purge an agent may rewrite many segments. So tombstones wait until one is that old, or they fill so many segments."""
+"""Purging an agent may rewrite many segments, so tombstones are batched up to this age or segment count."""
 
 
 class Tidy(msgspec.Struct, frozen=True, kw_only=True):
-    """One pass over the history."""
+    """Parameters of one compaction pass."""
 
     now_us: int
-    """When the newest epoch began. Time counts from there, so a cluster that stands still loses nothing."""
+    """Start time of the newest epoch. Age is measured from it, so an idle cluster loses no history."""
     keep_us: int
-    """0: nothing stays."""
+    """Retention period; 0 deletes everything."""
     links: Links
     epoch: int
-    """The one that a crash goes back to. It could undo a forgetting that came later."""
+    """The epoch that a crash would roll back to. Later agent deletions could still be undone."""
     thorough: bool = False
-    """Nothing waits for a later pass."""
+    """Do all work now instead of deferring some to a later pass."""
 
 
 def tidy(store: ObjectStore, listing: Listing, job: Tidy) -> Iterator[None]:
@@ -61,19 +61,19 @@ def tidy(store: ObjectStore, listing: Listing, job: Tidy) -> Iterator[None]:
     sizes = list(listing(store, HISTORY_PREFIX))
     oldest = job.now_us - job.keep_us if job.keep_us else 1 << 63
     listed = segments_in(sizes, TURNS)
-    for each in listed:
-        if each.last < oldest:
-            store.delete(each.key)
+    for segment in listed:
+        if segment.last < oldest:
+            store.delete(segment.key)
             yield
-    listed = [each for each in listed if each.last >= oldest]
-    graves, hidden = yield from _due_tombstones(store, segments_in(sizes, TOMBSTONES), job)
+    listed = [segment for segment in listed if segment.last >= oldest]
+    tombstone_keys, hidden = yield from _due_tombstones(store, segments_in(sizes, TOMBSTONES), job)
     hashes = set(map(hash_of, hidden))
-    # An eighth of the time may be overdue, or the oldest segment would be rewritten in each pass.
+    # Allow an eighth of the retention period as slack, or every pass would rewrite the oldest segment.
     overdue = oldest if job.thorough else oldest - job.keep_us // 8
     damage: ObjectCorrupt | None = None
     for group in _groups(listed):
         yield
-        young = all(each.first >= overdue for each in group)
+        young = all(segment.first >= overdue for segment in group)
         try:
             if len(group) > 1 or not young or (hashes and Segment(store, group[0]).blocks_with(hashes)):
                 yield from _rewrite(store, group, oldest, hidden)
@@ -85,7 +85,7 @@ def tidy(store: ObjectStore, listing: Listing, job: Tidy) -> Iterator[None]:
                 raise
     if damage is not None:
         raise damage
-    for key in graves:
+    for key in tombstone_keys:
         store.delete(key)
         yield
 
@@ -95,41 +95,41 @@ def _due_tombstones(
 ) -> Generator[None, None, tuple[list[str], dict[str, tuple[int, int, int]]]]:
     """The segments of tombstones that this pass deals with, and what they hide."""
     if not job.keep_us:
-        return [each.key for each in listed], {}
-    old = any(each.first < job.now_us - _PURGED_AFTER_US for each in listed)
-    found: dict[str, list[Turn]] = {}
+        return [entry.key for entry in listed], {}
+    old = any(entry.first < job.now_us - _PURGED_AFTER_US for entry in listed)
+    tombstones: dict[str, list[Turn]] = {}
     links = [job.links]
-    for each in listed if job.thorough or old or len(listed) >= _TOMBSTONES_MAX else ():
-        segment = Segment(store, each, whole=True)
-        found[each.key] = [turn for block in range(len(segment.spans)) for turn in segment.turns(block)]
+    for entry in listed if job.thorough or old or len(listed) >= _TOMBSTONES_MAX else ():
+        segment = Segment(store, entry, whole=True)
+        tombstones[entry.key] = [turn for block in range(len(segment.spans)) for turn in segment.turns(block)]
         links.append(segment.links)
         yield
     line = Line(links)
     due = {
         key: turns
-        for key, turns in found.items()
-        if all(each.incarnation < line.newest or each.after < job.epoch for each in turns)
+        for key, turns in tombstones.items()
+        if all(turn.incarnation < line.newest or turn.after < job.epoch for turn in turns)
     }
-    return list(due), hidden_by((each for turns in due.values() for each in turns), line)
+    return list(due), hidden_by((turn for turns in due.values() for turn in turns), line)
 
 
 def _groups(listed: list[Listed]) -> Iterator[list[Listed]]:
-    """Each segment once: with those that it is merged with, or alone."""
+    """Partition the segments into merge groups. A segment that is not merged forms its own group."""
     tiers: defaultdict[int, list[Listed]] = defaultdict(list)
-    for each in reversed(listed):
-        tiers[-1 if each.size >= FULL_BYTES else (each.size // _THIN_BYTES).bit_length() // 3].append(each)
+    for segment in reversed(listed):
+        tiers[-1 if segment.size >= FULL_BYTES else (segment.size // _THIN_BYTES).bit_length() // 3].append(segment)
     for tier, segments in tiers.items():
         if tier < 0 or len(segments) < MERGED_AT:
-            yield from ([each] for each in segments)
+            yield from ([segment] for segment in segments)
             continue
         group: list[Listed] = []
         size = 0
-        for each in segments:
+        for segment in segments:
             if size >= 2 * FULL_BYTES:
                 yield group
                 group, size = [], 0
-            group.append(each)
-            size += each.size
+            group.append(segment)
+            size += segment.size
         yield group
 
 
@@ -147,14 +147,14 @@ def _rewrite(
         yield
         try:
             segment = Segment(store, listed, whole=True)
-            whole = segment.blocks()
+            old_blocks = segment.blocks()
         except ObjectCorrupt as error:
             damage = error  # it must not keep the others from being merged
             continue
         read.append(listed.key)
         links |= segment.links
         edges.update(segment.edges)
-        for block in whole:
+        for block in old_blocks:
             if (
                 block.summary
                 and len(block.data) >= _THIN_BYTES
@@ -180,6 +180,7 @@ def _rewrite(
         edges.update(blocks[0].edges)
         key, data = encode_segment(TURNS, [blocks[0]._replace(edges=edges), *blocks[1:]], links)
         put_segment(store, key, data)
+    # Delete the sources only now that their replacement is durable.
     for old in read:
         yield
         if old != key:

@@ -1,1 +1,1 @@
-"""Epochs without a running cluster: read for people, and verified without trust in anybody."""
+"""Inspection and independent verification of stored epochs, without a running cluster."""

@@ -1,7 +1,7 @@
 """One epoch as one file: a tar archive of the objects that it names, under their keys.
 
-Packs hold only the chunks of this epoch. The archive has one spelling: sorted names, no times, no owners. The reader takes no other,
-so no byte can change unnoticed. Nothing is ever unpacked to a path that the file names.
+Packs contain only this epoch's chunks. The archive is canonical: sorted names, no timestamps, no owners. The reader
+accepts nothing else, so no byte can change unnoticed. Nothing is ever extracted to a path from the file.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ def write_archive(
         epoch: Its number.
         keys: Sign a manifest that has only its MAC or is from before the move to separate keys, if it is genuine.
         file: Takes the archive.
-        more: Further objects. With them it is no export that `Archive.verify` accepts.
+        more: Extra objects to include. `Archive.verify` rejects an archive that has them.
 
     Raises:
         StoreError: The epoch is damaged, or the store failed.
@@ -67,7 +67,7 @@ def write_archive(
 
 
 def _format_of(store: ObjectStore) -> int:
-    """An archive has the number of its store, so that the same versions read both."""
+    """Return the store's data format. The archive uses the same, so the same releases can read both."""
     try:
         number = int(msgspec.json.decode(store.get(FORMAT_KEY, size_max=4 * KIB))["format"])
     except (ObjectMissing, msgspec.MsgspecError, ValueError, LookupError, TypeError, RecursionError):
@@ -77,15 +77,15 @@ def _format_of(store: ObjectStore) -> int:
 
 def _contents(store: ObjectStore, epoch: int, more: dict[str, bytes]) -> Iterator[tuple[str, bytes]]:
     described = {"cluster": read_outline(store, epoch).cluster, "format": _format_of(store)}
-    made = {FORMAT_KEY: canonical_json(described), **more}
+    generated = {FORMAT_KEY: canonical_json(described), **more}
     digests: dict[str, str] = {}
     chunks: dict[str, set[str]] = {}
     for named in walk_epoch(store, epoch):
         digests[named.key] = named.digest
         if named.chunk is not None:
             chunks.setdefault(named.key, set()).add(named.chunk.digest)
-    for key in sorted({*made, *digests}):
-        data = made.get(key) or store.get(key, size_max=_OBJECT_BYTES_MAX)
+    for key in sorted({*generated, *digests}):
+        data = generated.get(key) or store.get(key, size_max=_OBJECT_BYTES_MAX)
         yield key, repack(data, digests[key], chunks[key]) if key in chunks else data
 
 
@@ -108,7 +108,7 @@ class Archive:
         name: What errors call it.
 
     Raises:
-        ObjectCorrupt: It is no archive of one epoch.
+        ObjectCorrupt: It is not an archive of one epoch.
     """
 
     def __init__(self, file: BinaryIO, name: str) -> None:
@@ -126,10 +126,10 @@ class Archive:
     def _add(self, block: bytes, offset: int) -> int:
         try:
             member = tarfile.TarInfo.frombuf(block, "ascii", "strict")
-            ours = block == _header(member.name, member.size) and member.name > next(reversed(self._places), "")
+            canonical = block == _header(member.name, member.size) and member.name > next(reversed(self._places), "")
         except (tarfile.TarError, ValueError):
-            member, ours = None, False
-        if member is None or not ours:
+            member, canonical = None, False
+        if member is None or not canonical:
             self._refuse(f"it is damaged at byte {offset}" if offset else "it is no archive of `cleancut epoch export`")
         end, padding = offset + _BLOCK + member.size, -member.size % _BLOCK
         if os.pread(self._descriptor, padding, end) != bytes(padding):
@@ -138,7 +138,7 @@ class Archive:
         return end + padding
 
     def verify(self, key: Ed25519PublicKey | None) -> VerifyReport:
-        """Check the signature, every byte of the epoch, and that the file has nothing else. Without a key: all but the first.
+        """Verify the signature (if a key is given), every byte of the epoch, and that the file has nothing else.
 
         Raises:
             ObjectCorrupt: With the first thing that is wrong.
@@ -154,7 +154,7 @@ class Archive:
         if key is not None and not signature:
             self._refuse("it is not signed; export it again with the cluster's secret")
         if key is not None and not is_genuine(unsigned, signature, key):
-            self._refuse("its signature does not fit this key: it was changed, or is of another cluster")
+            self._refuse("its signature does not match this key: it was changed, or is from another cluster")
         report = verify_epoch(self, self.epoch, None, stop_at_first=True)
         if not report.ok:
             self._refuse(str(report.findings[0]))
@@ -189,6 +189,6 @@ class Archive:
 
     def put(self, key: str, data: bytes = b"") -> NoReturn:
         """Refuse, as `replace` and `delete` do."""
-        raise StoreError("put", key, "an exported epoch is only read", errno_name="EROFS")
+        raise StoreError("put", key, "an exported epoch is read-only", errno_name="EROFS")
 
     replace = delete = put

@@ -1,4 +1,4 @@
-"""Verifies every epoch of a store, and finds the objects that none names."""
+"""Verifies every epoch in a store, and finds unreferenced objects."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ class StoreCheck(msgspec.Struct):
 
     whole: list[int] = []
     findings: dict[Finding, list[int]] = {}
-    """Each with the epochs that it spoils."""
+    """Finding -> the epochs that it affects."""
     orphans: dict[str, int] | None = None
-    """Key -> bytes of the objects that no epoch names. None: a damaged epoch hides what it names."""
+    """Key -> size of each unreferenced object. None if a corrupt epoch makes this impossible to determine."""
 
 
 def check_store(
@@ -56,12 +56,12 @@ def check_store(
     cached = CachingReader(store, pack_sizes=not deep)
     verifier = Verifier(cached, keys, deep=deep, chain=False)
     result, complete = StoreCheck(), True
-    named: set[str] = set()
+    referenced: set[str] = set()
     seen = Seen()
     for epoch in each_epoch({**dict.fromkeys(map(manifest_key, sealed), 0), **sizes}, progress):
         report = verifier.verify(epoch)
         findings = report.findings
-        if any(each.kind == "unreadable" for each in findings):
+        if any(finding.kind == "unreadable" for finding in findings):
             store.size(FORMAT_KEY)  # an outage ends the check
         elif findings and epoch not in sealed and (is_removed(store, epoch) or is_forsaken(cached, epoch)):
             continue
@@ -81,16 +81,16 @@ def check_store(
         if not findings:
             result.whole.append(epoch)
         try:
-            named.update(each.key for each in walk_epoch(cached, epoch, seen=seen))
+            referenced.update(ref.key for ref in walk_epoch(cached, epoch, seen=seen))
         except (StoreError, UnsupportedVersion):
             complete = False
     for segment in segments_in(sizes.items()):
         into = Findings(stop_at_first=False)
         into.attempt(partial(_check_segment, store, segment, deep=deep), key=segment.key)
-        result.findings.update({each: [] for each in into.findings})
+        result.findings.update({finding: [] for finding in into.findings})
     if complete:
         result.orphans = {
-            key: size for key, size in sizes.items() if key.startswith(CONTENT_PREFIXES) and key not in named
+            key: size for key, size in sizes.items() if key.startswith(CONTENT_PREFIXES) and key not in referenced
         }
     return result
 

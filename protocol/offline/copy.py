@@ -1,9 +1,10 @@
 """Copies the epochs of one store into another.
 
 Rules:
-    * An object is checked against its name before it is written, so damage is not copied.
-    * A manifest is written after all that it names. So a copy that ends early has only whole epochs, and the next one goes on.
-    * No epoch is deleted. An object of the target is replaced only by one that has all that it had.
+    * An object is checked against its digest before it is written, so corruption is not copied.
+    * A manifest is written after everything it references. An interrupted copy thus leaves only complete epochs, and
+      can be resumed.
+    * No epoch is deleted. A target object is replaced only by one that contains everything it had.
 """
 
 from __future__ import annotations
@@ -37,14 +38,14 @@ from protocol.offline.verify import Verifier
 from protocol.ports import ObjectStore
 
 _THREADS: Final = 4
-"""Objects on their way at once. Each is in memory."""
+"""Objects copied concurrently. Each is held in memory."""
 
 
 class Copied(msgspec.Struct):
     """The result of `Copier.run`."""
 
     epochs: list[int] = []
-    """Something of them was written."""
+    """The epochs for which at least one object was written."""
     already_there: list[int] = []
     objects: int = 0
     bytes: int = 0
@@ -61,7 +62,7 @@ class Copier:
         source: Only read.
         target: Has its ``format.json``.
         keys: To check signatures; None: they are not checked.
-        repair: Also read the epochs that the target has already, and write anew what is damaged or missing.
+        repair: Also read the epochs that the target has already, and rewrite what is damaged or missing.
         mirror: Delete the segments of the history that the source has merged, purged or expired since the last copy.
     """
 
@@ -73,7 +74,7 @@ class Copier:
         self._target, self._keys, self._repair = target, keys, repair
         self._there = set(target.list(""))
         self._whole: dict[str, set[str]] = {}
-        """Key -> chunks, of the objects that are known to be whole in the target."""
+        """Key -> chunks, of the objects that are known to be intact in the target."""
         self._result = Copied()
 
     def run(self, sizes: Mapping[str, int], progress: Progress) -> Copied:
@@ -101,13 +102,16 @@ class Copier:
         return result
 
     def _copy_history(self) -> None:
-        """It is listed now, so that it has the turns of all these epochs; and again if segments were merged meanwhile."""
+        """Copy the history.
+
+        It is listed after the epochs, so it covers them all; and relisted after a concurrent merge.
+        """
         done: set[str] = set() if self._repair else {*self._there}
         listed: list[str] = []
         again = True
         while again:
             again = False
-            listed = [each.key for each in segments_in((key, 0) for key in self._source.list(HISTORY_PREFIX))]
+            listed = [segment.key for segment in segments_in((key, 0) for key in self._source.list(HISTORY_PREFIX))]
             for key in [key for key in listed if key not in done]:
                 done.add(key)
                 try:
@@ -124,7 +128,7 @@ class Copier:
                 self._target.delete(old.key)
 
     def _copy_ledger(self) -> None:
-        """The later of the two copies stays. Of two that have come equally far, the source's may have new savepoints."""
+        """Keep the newer ledger copy. On a tie the source wins, unless repairing, since it may have new savepoints."""
         new, old = read_copy(self._source, self._keys), read_copy(self._target, self._keys)
         if new is None or new == old:
             return
@@ -152,9 +156,9 @@ class Copier:
             if key in self._there and not same:
                 self._check_replaceable(epoch)
             needed: dict[tuple[str, str], set[str]] = {}
-            for each in walk_epoch(self._source, epoch):
-                if each.key != key:
-                    needed.setdefault((each.key, each.digest), set()).update([each.chunk.digest] if each.chunk else [])
+            for ref in walk_epoch(self._source, epoch):
+                if ref.key != key:
+                    needed.setdefault((ref.key, ref.digest), set()).update([ref.chunk.digest] if ref.chunk else [])
             copies = [threads.submit(self._copy_object, *names, chunks) for names, chunks in needed.items()]
             try:
                 for copy in copies:
@@ -162,6 +166,7 @@ class Copier:
             finally:
                 for copy in copies:
                     copy.cancel()
+            # The manifest goes last, so that the target never has an epoch with missing objects.
             if not same:
                 self._count(self._write(key, manifest))
         (result.epochs if result.objects > before else result.already_there).append(epoch)
@@ -178,12 +183,12 @@ class Copier:
         key, url = manifest_key(epoch), self._target.url
         damage = self._damage(self._target, epoch)
         if damage is None or is_forsaken(self._target, epoch):
-            raise ObjectConflict("put", key, f"{url} has another epoch {epoch}; copy to an empty place")
+            raise ObjectConflict("put", key, f"{url} already has a different epoch {epoch}; copy to an empty store")
         if not self._repair:
-            raise ObjectConflict("put", key, f"epoch {epoch} is damaged in {url}; --repair writes it anew")
+            raise ObjectConflict("put", key, f"epoch {epoch} is damaged in {url}; --repair rewrites it")
 
     def _copy_object(self, key: str, name: str, needed: set[str]) -> int:
-        """Returns the bytes that it has written."""
+        """Ensure that the target has this object with the needed chunks. Return the bytes written."""
         held = self._whole.get(key)
         if held is None and key in self._there:
             held = _chunks(key, name, _read(self._target, key))
@@ -195,7 +200,9 @@ class Copier:
         if chunks is None or not needed <= chunks:
             raise ObjectCorrupt("get", key, f"expected {name}, found {digest(data)}")
         if held is not None and not held <= chunks:
-            raise ObjectConflict("put", key, "each store has kept other chunks of this pack; copy to an empty place")
+            raise ObjectConflict(
+                "put", key, "the two stores kept different chunks of this pack; copy to an empty store"
+            )
         written = self._write(key, data)
         self._whole[key] = chunks
         return written

@@ -1,4 +1,4 @@
-"""What differs between two epochs, agent by agent and key by key. A field with the same chunks in both is not read."""
+"""Compares two epochs by agent and key. Fields with identical chunks in both are not read."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 ABSENT: Final = object()
 _COUNTDOWNS: Final = frozenset({"in_ms", "left_ns", "left_ms"})
-"""They differ in any two epochs."""
+"""Remaining-time fields, which are ignored because they differ between any two epochs."""
 _Found = tuple[tuple[Any, ...], Any, Any]
 
 
@@ -53,8 +53,8 @@ def changes_between(old: EpochReader, new: EpochReader, only: Collection[str] = 
     if unknown := set(only) - known:
         raise UnknownAgent(f"neither epoch holds an agent {min(unknown)!a}")
     for agent in sorted(set(only) or known):
-        for found in differences((), sides[0].facts(agent), sides[1].facts(agent)):
-            yield Change(agent, "agent", *found)
+        for difference in differences((), sides[0].facts(agent), sides[1].facts(agent)):
+            yield Change(agent, "agent", *difference)
         yield from _of_agent(agent, *sides)
 
 
@@ -67,8 +67,13 @@ def changes_of(old: EpochReader, new: EpochReader, agent: str) -> Iterator[Chang
 
 
 def shown_change(change: Change) -> dict[str, Any]:
-    """A difference as a JSON document: ``change`` (added, removed or changed), and those parts of `Change` that it has."""
-    how = "added" if change.before is ABSENT else "removed" if change.after is ABSENT else "changed"
+    """Format a change as JSON: ``change`` (added, removed or changed), plus the `Change` fields that are present."""
+    if change.before is ABSENT:
+        how = "added"
+    elif change.after is ABSENT:
+        how = "removed"
+    else:
+        how = "changed"
     parts = change._asdict() | {"workspace": change.workspace() if change.workspace else ABSENT}
     return {"change": how, **{name: shown(value) for name, value in parts.items() if value is not ABSENT}}
 
@@ -78,11 +83,11 @@ def _of_agent(agent: str, old: _Side, new: _Side) -> Iterator[Change]:
     workspaces = {name for side in (old, new) if agent in side.agents for name in files_of(agent, side.reader).trees}
     for name in sorted({*before, *after} - {UNDO_FIELD}):
         workspace = partial(files_between, agent, name, old.reader, new.reader) if name in workspaces else None
-        for found in _of_field(agent, name, (old.reader, before.get(name)), (new.reader, after.get(name))):
-            yield Change(agent, "state", *found, workspace)
-    had, has = old.listed(agent), new.listed(agent)
-    yield from (Change(agent, key[0], (), each, ABSENT) for key, each in had.items() if key not in has)
-    yield from (Change(agent, key[0], (), ABSENT, each) for key, each in has.items() if key not in had)
+        for difference in _of_field(agent, name, (old.reader, before.get(name)), (new.reader, after.get(name))):
+            yield Change(agent, "state", *difference, workspace)
+    old_items, new_items = old.listed(agent), new.listed(agent)
+    yield from (Change(agent, key[0], (), item, ABSENT) for key, item in old_items.items() if key not in new_items)
+    yield from (Change(agent, key[0], (), ABSENT, item) for key, item in new_items.items() if key not in old_items)
 
 
 class _Side:
@@ -100,14 +105,17 @@ class _Side:
         return facts_of(self.reader, agent) if agent in self.agents else ABSENT
 
     def fields(self, agent: str) -> dict[str, FieldRef]:
-        return {each.name: each for each in self.reader.agent_snapshot(agent).fields} if agent in self.agents else {}
+        return {field.name: field for field in self.reader.agent_snapshot(agent).fields} if agent in self.agents else {}
 
     def listed(self, agent: str) -> dict[tuple[str, bytes], dict[str, Any]]:
         lists = (lists_of(self.reader, agent) if agent in self.agents else {}) | self.under_way.get(agent, {})
         return {
-            (kind, msgspec.json.encode([value for name, value in each.items() if name not in _COUNTDOWNS])): each
+            (
+                kind,
+                msgspec.json.encode([value for name, value in document.items() if name not in _COUNTDOWNS]),
+            ): document
             for kind, documents in lists.items()
-            for each in documents
+            for document in documents
         }
 
 
@@ -116,29 +124,29 @@ def _of_field(agent: str, name: str, *sides: tuple[EpochReader, FieldRef | None]
     if old == new:
         return
     where = f"field {name} of {agent}"
-    had, has = ({} if field is None else entries_of(reader, field, where) for reader, field in sides)
-    for key in had | has:
-        if had.get(key) != has.get(key):
-            before = value_of(old, had[key], where) if old is not None and key in had else ABSENT
-            after = value_of(new, has[key], where) if new is not None and key in has else ABSENT
+    old_entries, new_entries = ({} if field is None else entries_of(reader, field, where) for reader, field in sides)
+    for key in old_entries | new_entries:
+        if old_entries.get(key) != new_entries.get(key):
+            before = value_of(old, old_entries[key], where) if old is not None and key in old_entries else ABSENT
+            after = value_of(new, new_entries[key], where) if new is not None and key in new_entries else ABSENT
             yield from differences((name, decode_value(key, where)) if key else (name,), before, after)
 
 
 def differences(path: tuple[Any, ...], before: Any, after: Any) -> Iterator[_Found]:  # noqa: ANN401 - plain data
-    """Each place at which two plain values differ, with what they have there."""
+    """Yield (path, before, after) for each position at which two plain values differ."""
     if type(before) is not type(after):
         yield path, before, after
     elif isinstance(before, dict):
         for key in before | after:
             yield from differences((*path, key), before.get(key, ABSENT), after.get(key, ABSENT))
     elif isinstance(before, list):
-        # Without their common end, one item that was inserted or removed is one change.
+        # Strip the common suffix, so that one inserted or removed item is reported as one change.
         end, shorter = 0, min(len(before), len(after))
         while end < shorter and _same(before[-1 - end], after[-1 - end]):
             end += 1
         pairs = zip_longest(before[: len(before) - end], after[: len(after) - end], fillvalue=ABSENT)
-        for at, (one, other) in enumerate(pairs):
-            yield from differences((*path, at), one, other)
+        for index, (old, new) in enumerate(pairs):
+            yield from differences((*path, index), old, new)
     elif not _same(before, after):
         yield path, before, after
 

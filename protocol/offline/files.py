@@ -19,20 +19,20 @@ if TYPE_CHECKING:
 
 
 def files_of(agent: str, reader: EpochReader) -> Files:
-    """Its workspaces. An agent that the epoch lacks has none."""
+    """Return an agent's workspace metadata; empty if the agent is not in the epoch."""
     with suppress(UnknownAgent):
         return reader.agent_snapshot(agent).files or Files()
     return Files()
 
 
 def kept_for_undo(agent: str, reader: EpochReader) -> list[Trees]:
-    """The trees around each task that the agent can undo or redo, the oldest first."""
+    """Return the workspace trees before and after each task that the agent can undo or redo, oldest first."""
     import msgspec
 
     from protocol.undo.records import FILES, Trees
 
-    fields = [reader.field(agent, each) for each in reader.agent_snapshot(agent).fields if each.name == UNDO_FIELD]
-    rows = {int(key.removeprefix(FILES)): each[key] for each in fields for key in each if key.startswith(FILES)}
+    fields = [reader.field(agent, field) for field in reader.agent_snapshot(agent).fields if field.name == UNDO_FIELD]
+    rows = {int(key.removeprefix(FILES)): field[key] for field in fields for key in field if key.startswith(FILES)}
     tasks: dict[str, Trees] = {}
     for _, data in sorted(rows.items()):
         row = msgspec.msgpack.decode(data, type=Trees)
@@ -42,7 +42,7 @@ def kept_for_undo(agent: str, reader: EpochReader) -> list[Trees]:
 
 
 def blobs_of(agent: str, *readers: EpochReader) -> Get:
-    """Reads the blobs that any of these epochs of one store has."""
+    """Return a function that reads the agent's blobs from any of these epochs, which must share a store."""
     shelves = dict.fromkeys(shelf for reader in readers for shelf in files_of(agent, reader).shelves)
     return Shelves(readers[0].chunks, tuple(shelves)).get
 

@@ -20,11 +20,11 @@ FINDINGS_MAX: Final = 10_000
 
 
 class Finding(msgspec.Struct, frozen=True, kw_only=True):
-    """One thing that is wrong."""
+    """One problem found by verification."""
 
     kind: str
-    """``missing``, ``unreadable``, ``corrupt``, ``manifest``, ``signature``, ``foreign``, ``agents``, ``channel-table``,
-    ``packs``, ``content``, or a kind of `protocol.snapshot.cut.Violation`."""
+    """``missing``, ``unreadable``, ``corrupt``, ``manifest``, ``signature``, ``foreign``, ``agents``,
+    ``channel-table``, ``packs``, ``content``, or a kind of `protocol.snapshot.cut.Violation`."""
     key: str = ""
     """The object."""
     participant: str = ""
@@ -35,14 +35,14 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     detail: str
 
     def __str__(self) -> str:
-        """Kind, place and what is wrong, as a sentence for people."""
+        """Format the kind, location and detail as one line."""
         place = self.channel or self.participant or self.key
         counts = f" (expected {self.expected}, found {self.found})" if self.expected or self.found else ""
         return f"{self.kind}{f' at {place}' if place else ''}: {self.detail}{counts}"
 
 
 class VerifyReport(msgspec.Struct, frozen=True, kw_only=True):
-    """What verifying one epoch gave."""
+    """The result of verifying one epoch."""
 
     epoch: int
     ok: bool
@@ -84,7 +84,7 @@ class Findings:
         expected: object = "",
         found: object = "",
     ) -> None:
-        """One finding."""
+        """Record a finding."""
         self.findings.append(
             Finding(
                 kind=kind,
@@ -108,8 +108,8 @@ class Findings:
         Args:
             read: Raises `StoreError` or `UnsupportedVersion` if anything.
             key: The object that is read; "" when it is the content of several.
-            participant: To which it belongs.
-            channel: To which it belongs.
+            participant: The participant that the data belongs to.
+            channel: The channel that the data belongs to.
             place: What is read, for the detail.
         """
         prefix = f"{place}: " if place else ""

@@ -1,4 +1,8 @@
-"""Reads one epoch after another, and tells which agents differ. An epoch costs the layers and sleeper files that are new in it."""
+"""Reads successive epochs incrementally, and reports which agents changed.
+
+A local snapshot is a stack of layers (changed agent records) over sleeper files (records of sleeping agents). Only the
+layers and files that are new in an epoch are read.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +51,7 @@ class _Part:
         """The `_identity` and the records of each sleeper file, the oldest first."""
 
     def agents(self) -> set[str]:
-        """All that it may have a record of."""
+        """Return every agent id that this member may have a record for."""
         return set(self._layered).union(*(records for _, records in self._files))
 
     def record(self, agent: str) -> bytes:
@@ -59,16 +63,16 @@ class _Part:
         return next((records[agent] for _, records in reversed(self._files) if agent in records), b"")
 
     def move_to(self, row: ManifestMember, store: ObjectStore, chunks: ChunkReader) -> set[str]:
-        """Take the member's snapshot in another epoch. Returns the agents whose records may differ."""
+        """Switch to the member's snapshot in another epoch. Return the agents whose records may differ."""
         before, self.row = self.row, row
         touched = self.agents() if (row.left or before.left) and row != before else set()
         if self._chain and self._chain[-1][0] == row.snapshot:
             return touched
-        known = {name: place for place, (name, _) in enumerate(self._chain, 1)}
+        known = {name: depth for depth, (name, _) in enumerate(self._chain, 1)}
         new, name = [], row.snapshot
-        for each in read_objects(store, name):
-            new.append((name, each))
-            if (name := each.head.below) in known:
+        for layer in read_objects(store, name):
+            new.append((name, layer))
+            if (name := layer.head.below) in known:
                 break
         self.head = new[0][1].head.snapshot
         while len(self._chain) > known.get(name, 0):
@@ -79,11 +83,11 @@ class _Part:
                     self._layered[agent] = record
                 else:
                     self._layered.pop(agent, None)
-        for name, each in reversed(new):
-            if each.data.startswith(layers.MAGIC):
-                layers.apply_layer(self._layered, each.data, each.key, undo := {})
+        for name, layer in reversed(new):
+            if layer.data.startswith(layers.MAGIC):
+                layers.apply_layer(self._layered, layer.data, layer.key, undo := {})
             else:
-                self._layered = layers.whole_records(each.head.snapshot)
+                self._layered = layers.whole_records(layer.head.snapshot)
                 undo = dict.fromkeys(self._layered, b"")
             self._chain.append((name, undo))
             touched.update(undo)
@@ -95,26 +99,30 @@ class _Part:
         old, self._files = self._files, []
         for ref in refs:
             name = _identity(ref)
-            records = next((records for had, records in old if had == name), None)
+            records = next((records for identity, records in old if identity == name), None)
             self._files.append((name, _records_in(stored_view(chunks, ref)) if records is None else records))
         # A merge puts the same records into another file, so it touches no agent.
         same = len(list(takewhile(lambda pair: pair[0][1] is pair[1][1], zip(old, self._files, strict=False))))
         before, after = _newest(old[same:]), _newest(self._files[same:])
-        return (before.keys() - after.keys()).union(each for each in after if after[each] != before.get(each))
+        return (before.keys() - after.keys()).union(agent for agent in after if after[agent] != before.get(agent))
 
 
 def _identity(ref: SleeperFileRef) -> object:
-    """Equal for the same records. Two epochs that overlap store a new file in different packs."""
-    return [each.digest for each in ref.chunks], msgspec.structs.replace(ref, chunks=())
+    """Identify a file by content. Overlapping epochs may store the same new file in different packs."""
+    return [chunk.digest for chunk in ref.chunks], msgspec.structs.replace(ref, chunks=())
 
 
 def _records_in(view: View) -> dict[str, bytes]:
-    """The records of a file that count. If all do, whole pages are taken, which is much faster."""
+    """Return a file's records in the referenced shards. If that is all of them, copy whole pages for speed."""
     file, ref = view
     bits, inside = ref.shards.bits, file.summary().shards
-    if ref.shift or ref.shards.named or not all(bits.get(kind, 0) >> at & 1 for kind in inside for at in inside[kind]):
-        found = entries([view])
-        return {each.agent: msgspec.msgpack.encode(each.record()) if ref.shift else each.data for each in found}
+    if (
+        ref.shift
+        or ref.shards.named
+        or not all(bits.get(kind, 0) >> shard & 1 for kind in inside for shard in inside[kind])
+    ):
+        filed = entries([view])
+        return {entry.agent: msgspec.msgpack.encode(entry.record()) if ref.shift else entry.data for entry in filed}
     return reduce(ior, map(file.records, range(len(file.firsts))), {})
 
 
@@ -123,7 +131,7 @@ def _newest(files: list[tuple[object, dict[str, bytes]]]) -> dict[str, bytes]:
 
 
 class Follower:
-    """Keeps the record of each agent in memory. Not thread safe, and of no use once it has raised.
+    """Keeps every agent's record in memory. Not thread-safe, and unusable after it raises.
 
     Args:
         store: Where the epochs are.
@@ -139,11 +147,11 @@ class Follower:
         self._wanted = wanted
 
     def read(self, outline: Manifest) -> FollowedEpoch:
-        """Go on to any other epoch. Readers that it gave before are void."""
+        """Switch to any other epoch. Readers returned earlier become invalid."""
         return FollowedEpoch(self, outline)
 
     def move_to(self, rows: Iterable[ManifestMember]) -> set[str]:
-        """Take the members of another epoch. Returns the agents that have changed, come or gone."""
+        """Switch to another epoch's members. Return the agents that were changed, added or removed."""
         old, self.parts = self.parts, {}
         touched: dict[str, set[str]] = {}
         for row in rows:

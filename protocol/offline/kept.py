@@ -1,7 +1,7 @@
-"""The epochs that a store keeps, for jobs that read all of them while the cluster may run.
+"""Helpers for jobs that scan all retained epochs while the cluster may be running.
 
-The store is listed once. An epoch that commits later is not seen. One that the collector removes meanwhile is passed over: its
-manifest goes first, so a missing object is damage only while the manifest is there.
+The store is listed once, so later epochs are not seen. An epoch that the collector removes during the scan is skipped.
+Its manifest is deleted first, so a missing object indicates corruption only while the manifest exists.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from protocol.limits import MIB
 from protocol.ports import ObjectStore, PutResult
 
 Progress: TypeAlias = Callable[[int, int], None]
-"""Gets the number of epochs that are done, and of all."""
+"""Called with the number of epochs done and the total."""
 CONTENT_PREFIXES: Final = (PACKS_PREFIX, SNAPSHOTS_PREFIX)
 _CACHE_BYTES_MAX: Final = 64 * MIB
 
 
 def each_epoch(sizes: Mapping[str, int], progress: Progress) -> Iterator[int]:
-    """The listed epochs, oldest first; forsaken ones, too."""
+    """Yield the listed epochs, oldest first, including abandoned ones."""
     epochs = sorted(filter(None, map(epoch_of_key, sizes)))
     for done, epoch in enumerate(epochs):
         progress(done, len(epochs))
@@ -40,9 +40,9 @@ def is_removed(store: ObjectStore, epoch: int) -> bool:
 
 
 class CachingReader:
-    """An `ObjectStore` that only reads, and remembers documents. Neighbouring epochs share most of them.
+    """A read-only `ObjectStore` that caches everything but packs. Consecutive epochs share most of these objects.
 
-    With `pack_sizes` it asks for each pack's size once. That is for readers of no ranges: the collector may repack meanwhile.
+    `pack_sizes` also caches pack sizes. Do not combine it with range reads: the collector may repack meanwhile.
     """
 
     def __init__(self, store: ObjectStore, *, pack_sizes: bool = False) -> None:

@@ -1,8 +1,8 @@
-"""Reads a committed epoch for people: agents, their state, mailboxes, timers, and what was in flight.
+"""Reads a committed epoch for inspection: agents, their state, mailboxes, timers, and what was in flight.
 
-Values are decoded without the user's classes (`protocol.epochs.contents`). Values that were saved with cloudpickle are never loaded;
-they are shown as `Opaque`, with their size. Every object is checked against its digest in the manifest before it is decoded.
-`protocol.offline.verify` checks the manifest itself.
+Values are decoded without the user's classes (`protocol.epochs.contents`). Values that were saved with cloudpickle are
+never loaded; they are shown as `Opaque`, with their size. Every object is checked against its digest in the manifest
+before it is decoded. `protocol.offline.verify` checks the manifest itself.
 """
 
 from __future__ import annotations
@@ -80,8 +80,8 @@ class AgentState(msgspec.Struct, frozen=True, kw_only=True):
     """A turn was running at the cut; its message is the first of the mailbox."""
     dead: bool
     fields: dict[str, Any]
-    """Field name to value: plain Python for msgpack (a dict for a keyed field), `Opaque` for cloudpickle. A value that was
-    never set is not among them."""
+    """Field name to value: plain Python for msgpack (a dict for a keyed field), `Opaque` for cloudpickle. A value that
+    was never set is not among them."""
 
 
 class EpochReader:
@@ -100,8 +100,8 @@ class EpochReader:
             store: Where the epoch is.
             manifest: Its manifest.
             chunks: Shared by the readers of several epochs, which have most packs in common; default: one of its own.
-            samples: Of the agents in sleeper files, the epoch seems to have only some of each form, and those to which a
-                message is in flight. `unread` counts the others.
+            samples: Of the agents in sleeper files, the epoch seems to have only some of each form, and those to which
+                a message is in flight. `unread` counts the others.
         """
         self._store = store
         self._samples = samples
@@ -160,7 +160,7 @@ class EpochReader:
         return self._hosts[agent]
 
     def _read_alone(self, agent: str) -> tuple[str, AgentSnapshot] | None:
-        """The host and the part of an agent on demand, if that saves reading all sleepers of that host."""
+        """Look up one on-demand agent's host and record, if that avoids reading all of the host's sleeping agents."""
         if agent not in self._alone:
             host = next((name for name in self._unlisted if agent in (self._stored.rows[name].shards or ())), None)
             if host is None or host in self._snapshots or not (part := self._stored.without_sleepers(host)).sleepers:
@@ -177,34 +177,37 @@ class EpochReader:
         del self._unlisted[participant]
 
     def snapshot(self, participant: str) -> LocalSnapshot:
-        """The local snapshot of a member, or what is still suspended of a former one. Raises `UnknownAgent` for somebody who was none."""
-        found = self._snapshots.get(participant)
-        if found is not None:
-            return found
+        """Return a member's local snapshot, or the still suspended part of a former member's.
+
+        Raises `UnknownAgent` if the participant is not in the epoch.
+        """
+        snapshot = self._snapshots.get(participant)
+        if snapshot is not None:
+            return snapshot
         if participant not in self._digests:
             raise UnknownAgent(f"epoch {self._manifest.epoch} has no member {ascii(participant)[:150]}")
-        found = self._stored.snapshot(participant)
-        if self._samples and found.sleepers:
-            found = self._with_samples(participant, found)
+        snapshot = self._stored.snapshot(participant)
+        if self._samples and snapshot.sleepers:
+            snapshot = self._with_samples(participant, snapshot)
         suspended = self._suspended.get(participant)
         if suspended is not None:
             named, shards = frozenset(suspended.agents), suspended.shards or NO_SHARDS
-            self._waits[participant] = kept_with(found, named, shards)
-            agents = tuple(agent for agent in found.agents if agent.id in named or agent.id in shards)
-            found = msgspec.structs.replace(found, agents=agents, incoming=(), outgoing=())
-        self._snapshots[participant] = found
-        return found
+            self._waits[participant] = kept_with(snapshot, named, shards)
+            agents = tuple(agent for agent in snapshot.agents if agent.id in named or agent.id in shards)
+            snapshot = msgspec.structs.replace(snapshot, agents=agents, incoming=(), outgoing=())
+        self._snapshots[participant] = snapshot
+        return snapshot
 
     def _with_samples(self, participant: str, part: LocalSnapshot) -> LocalSnapshot:
         views = self._stored.views(participant)
         wanted = {agent for view in views for agent in view.file.summary().samples}
-        for each in () if participant in self._suspended else part.incoming:
+        for channel in () if participant in self._suspended else part.incoming:
             wanted.update(
-                envelope.target for envelope in (self.channel(each.source, participant) if each.chunks else ())
+                envelope.target for envelope in (self.channel(channel.source, participant) if channel.chunks else ())
             )
-        found = (find(views, agent) for agent in sorted(wanted.difference(each.id for each in part.agents)))
-        agents = [*(each.record() for each in found if each), *(each for each in part.agents if not is_tombstone(each))]
-        return msgspec.structs.replace(part, agents=tuple(sorted(agents, key=lambda each: each.id)))
+        filed = (find(views, agent) for agent in sorted(wanted.difference(record.id for record in part.agents)))
+        agents = [*(item.record() for item in filed if item), *(item for item in part.agents if not is_tombstone(item))]
+        return msgspec.structs.replace(part, agents=tuple(sorted(agents, key=lambda record: record.id)))
 
     def unread(self, without: Shards = NO_SHARDS) -> dict[str, int]:
         """How many agents of each kind `samples` leaves out. Those in the shards `without` are not counted."""
@@ -215,21 +218,21 @@ class EpochReader:
             for view in views:
                 bits = (view.ref.shards & shards).bits
                 for kind, growth in view.file.summary().shards.items():
-                    counts[kind] += sum(each[1] for shard, each in growth.items() if bits.get(kind, 0) >> shard & 1)
-            seen = sorted({each.id for each in (*part.agents, *self.snapshot(name).agents)}) if views else ()
+                    counts[kind] += sum(totals[1] for shard, totals in growth.items() if bits.get(kind, 0) >> shard & 1)
+            seen = sorted({record.id for record in (*part.agents, *self.snapshot(name).agents)}) if views else ()
             counts.subtract(agent.partition("/")[0] for agent in seen if agent in shards and find(views, agent))
         return dict(+counts)
 
     def unread_packs(self) -> Iterator[str]:
-        """The packs that the agents may name which `samples` leaves out."""
+        """Yield the packs that the agents omitted by `samples` may reference."""
         for name in self._digests if self._samples else ():
             for view in reversed(self._stored.views(name)):
                 yield from view.file.packs()
 
     def unread_records(self) -> Iterator[AgentSnapshot]:
-        """The records of those agents, and of the samples. This takes as long as a reader without `samples`."""
+        """Yield all records in sleeper files. This is as slow as reading without `samples`."""
         for name in self._digests if self._samples else ():
-            yield from (each.record() for each in self._stored.filed(name, "", records=True))
+            yield from (entry.record() for entry in self._stored.filed(name, "", records=True))
 
     def agent_snapshot(self, agent: str) -> AgentSnapshot:
         """An agent's part of its host's local snapshot: references, not yet values."""
@@ -237,25 +240,25 @@ class EpochReader:
             return alone[1]
         host = self.host_of(agent)
         agents = self.snapshot(host).agents
-        place = bisect_left(agents, agent, key=lambda each: each.id)
-        if place < len(agents) and agents[place].id == agent:
-            return agents[place]
+        index = bisect_left(agents, agent, key=lambda record: record.id)
+        if index < len(agents) and agents[index].id == agent:
+            return agents[index]
         raise ObjectCorrupt(
             "get", snapshot_key(self._digests[host]), f"the manifest places agent {agent} there; it is not"
         )
 
     def state(self, agent: str) -> AgentState:
         """An agent's decoded state."""
-        found = self.agent_snapshot(agent)
+        record = self.agent_snapshot(agent)
         return AgentState(
             agent=agent,
             participant=self.host_of(agent),
-            state_version=found.state_version,
-            running=found.running,
-            dead=found.dead,
+            state_version=record.state_version,
+            running=record.running,
+            dead=record.dead,
             fields={
                 field.name: self.field(agent, field)
-                for field in found.fields
+                for field in record.fields
                 if (field.segments or field.shape == "keyed") and field.name != UNDO_FIELD
             },
         )
@@ -266,16 +269,16 @@ class EpochReader:
 
     def timers(self, agent: str) -> list[tuple[int, Envelope]]:
         """The agent's timers: nanoseconds after the cut, and the message that comes then."""
-        found = decode_timers(self._join(self.agent_snapshot(agent).timers), f"timers of {agent}")
+        timers = decode_timers(self._join(self.agent_snapshot(agent).timers), f"timers of {agent}")
         age = self.timers_age(agent)
-        return [(max(0, left - age), message) for left, message in found]
+        return [(max(0, left - age), message) for left, message in timers]
 
     def timers_age(self, agent: str) -> int:
-        """Nanoseconds from the instant that the times in an agent's record count from, to the cut."""
+        """Return the nanoseconds between the time base of an agent's stored timers and the cut."""
         return self._stored.without_sleepers(self.host_of(agent)).timers_age(self.agent_snapshot(agent))
 
     def outputs(self, agent: str) -> list[Output]:
-        """Outputs of the agent that had not left at the cut, in order of emission."""
+        """Return the agent's outputs that were undelivered at the cut, in emission order."""
         return decode_outputs(self._join(self.agent_snapshot(agent).outputs), f"outputs of {agent}")
 
     def journal(self, agent: str) -> list[FinishedStep]:
@@ -285,11 +288,13 @@ class EpochReader:
 
     def questions(self, agent: str) -> list[OpenQuestion]:
         """Questions of the agent that nobody had answered at the cut."""
-        found = decode_questions(self._join(self.agent_snapshot(agent).questions), f"questions of {agent}")
+        questions = decode_questions(self._join(self.agent_snapshot(agent).questions), f"questions of {agent}")
         age = self.timers_age(agent)
         return [
-            each if each.left_ns < 0 else msgspec.structs.replace(each, left_ns=max(0, each.left_ns - age))
-            for each in found
+            question
+            if question.left_ns < 0
+            else msgspec.structs.replace(question, left_ns=max(0, question.left_ns - age))
+            for question in questions
         ]
 
     def dead_letters(self, agent: str) -> list[Letter]:
@@ -302,12 +307,12 @@ class EpochReader:
         return list(filter(self._waits[participant], held)) if participant in self._waits else held
 
     def input_tokens(self, participant: str) -> list[tuple[bytes, bytes]]:
-        """Outside input with tokens that a participant's agents had been given: message ids, and digests of target and body."""
+        """Return (message id, digest of target and body) for delivered inputs that had idempotency keys."""
         name = f"input tokens of {participant}"
-        found: list[tuple[bytes, bytes]] = []
+        tokens: list[tuple[bytes, bytes]] = []
         for ref in self.snapshot(participant).input_tokens or ():
-            found += decode_tokens(self._join((ref,)), name)
-        return found
+            tokens += decode_tokens(self._join((ref,)), name)
+        return tokens
 
     def incoming(self, target: str) -> tuple[IncomingCut, ...]:
         """The channels to a member. Its sleeping agents are not read for that."""
@@ -334,25 +339,25 @@ class EpochReader:
         cause = self.agent_snapshot(agent).stop_cause
         return {
             "agent": agent,  # its id
-            "participant": state.participant,  # that hosted it
-            "epoch": self._manifest.epoch,  # number
-            "state_version": state.state_version,  # of the saved state
+            "participant": state.participant,  # its host
+            "epoch": self._manifest.epoch,  # the epoch's number
+            "state_version": state.state_version,  # version of the saved state
             "running": state.running,  # whether a turn was running
             "dead": state.dead,  # whether it had stopped
-            "stop_reason": None if cause is None else cause.reason,  # why
+            "stop_reason": None if cause is None else cause.reason,  # why it stopped
             "fields": {name: shown(value) for name, value in state.fields.items()},  # name -> value
             # messages that it had not handled, next to handle first
             "mailbox": [shown_message(envelope) for envelope in self.mailbox(agent)],
-            # that were set
+            # its pending timers
             "timers": [
                 {"in_ns": left, **shown_timer(envelope), **shown_message(envelope)}
                 for left, envelope in self.timers(agent)
             ],
-            "outputs": [shown_output(output) for output in self.outputs(agent)],  # that had not left
-            "steps": [shown_step(step) for step in self.journal(agent)],  # that its running turn had finished
-            "questions": [shown_question(question) for question in self.questions(agent)],  # that nobody had answered
+            "outputs": [shown_output(output) for output in self.outputs(agent)],  # undelivered outputs
+            "steps": [shown_step(step) for step in self.journal(agent)],  # finished steps of its running turn
+            "questions": [shown_question(question) for question in self.questions(agent)],  # open questions
             "dead_letters": [shown_letter(agent, letter) for letter in letters[:CONSULT_ROWS_MAX]],  # the oldest 1,000
-            "dead_letters_count": len(letters),  # all of them
+            "dead_letters_count": len(letters),  # the total number
         }
 
     def expect(self, refs: Iterable[ChunkRef]) -> None:
@@ -388,9 +393,9 @@ def shown_message(envelope: Envelope) -> dict[str, Any]:
     except ObjectCorrupt:
         body = shown(envelope.body)
     return {
-        "id": envelope.id.hex(),  # of the message
-        "source": envelope.source,  # agent
-        "target": envelope.target,  # agent
+        "id": envelope.id.hex(),  # the message id
+        "source": envelope.source,  # the sending agent
+        "target": envelope.target,  # the receiving agent
         "type": envelope.type,  # registered name
         "version": abs(envelope.version),  # registered version
         "body": body,  # its fields
@@ -398,22 +403,22 @@ def shown_message(envelope: Envelope) -> dict[str, Any]:
 
 
 def shown_timer(envelope: Envelope) -> dict[str, Any]:
-    """What a timer has beside its time and its message, as a part of a JSON document."""
+    """Return a timer's key and schedule as JSON fields."""
     timer = envelope.timer or Timer()
     return {
-        "key": timer.key,  # empty: it has none
-        "every": schedule_in_words(timer.schedule) if timer.schedule else "",  # empty: it comes once
+        "key": timer.key,  # the timer's key; empty if it has none
+        "every": schedule_in_words(timer.schedule) if timer.schedule else "",  # its schedule; empty if it fires once
     }
 
 
 def shown_letter(agent: str, letter: Letter) -> dict[str, Any]:
     """A dead letter as a JSON document."""
     return {
-        "agent": agent,  # that keeps it: its target, or its source if it could not be sent
+        "agent": agent,  # its owner: the message's target, or its source if it could not be sent
         "reason": letter.reason,  # the last error
         **shown_message(letter.message),
         "attempts": letter.attempts,  # 0: no handler ran
-        "at_ms": letter.at // 1_000_000,  # when it was put aside
+        "at_ms": letter.at // 1_000_000,  # when it became a dead letter
         "task": letter.message.origin or None,  # its token; null: it comes from no input
         "traceback": letter.traceback,  # of the last attempt; empty: none is kept
     }
@@ -423,13 +428,13 @@ def shown_step(step: FinishedStep) -> dict[str, Any]:
     """A finished step, or an answered question, as a JSON document."""
     found: dict[str, Any] = {
         "kind": step.kind,  # step, question or call
-        "name": step.name,  # of the step
+        "name": step.name,  # the step's name
         "ordinal": step.ordinal,  # from 0, among those of one kind and name in the turn
         "state": step.state,  # done, failed or expired; open: a call without an answer
     }
     if step.kind == CALL:
         note = decode_note(step.result)
-        found["target"] = note.target  # of a call
+        found["target"] = note.target  # the agent that was called
         result, reason = (b"", "") if note.answer is None else (note.answer.value, note.answer.reason)
         step = msgspec.structs.replace(step, result=result, reason=note.sentence or reason)
     if step.reason:
@@ -443,9 +448,9 @@ def shown_question(question: OpenQuestion) -> dict[str, Any]:
     """An open question as a JSON document."""
     left = None if question.left_ns < 0 else question.left_ns
     return {
-        "token": question.token,  # by which it is answered
+        "token": question.token,  # the question id, used to answer it
         "question": _shown_value(question.question, "question"),  # what it asks
-        "left_ns": left,  # until it expires; null: it does not
+        "left_ns": left,  # time until it expires; null if it never does
     }
 
 
@@ -457,25 +462,25 @@ def _shown_value(data: bytes, what: str) -> Any:  # noqa: ANN401 - any value
 
 
 def shown_output(output: Output) -> dict[str, Any]:
-    """An output that had not left, as a JSON document."""
+    """Format an undelivered output as a JSON document."""
     try:
         payload = shown(decode_value(output.payload, "output"))
     except ObjectCorrupt:
         payload = shown(output.payload)
     return {
-        "id": output.id.hex(),  # of the output
+        "id": output.id.hex(),  # the output id
         "sink": output.sink,  # name of the sink
         "payload": payload,  # what the agent emitted
     }
 
 
 def shown(value: Any, depth: int = 0) -> Any:  # noqa: ANN401 - any value to any JSON value
-    """A decoded value in JSON's terms.
+    """Convert a decoded value to a JSON-compatible one.
 
-    Bytes become ``{"bytes": base64}`` (``{"hex": ...}`` up to 32 of them), opaque values ``{"opaque": serializer, "size":
-    n}``, extension types ``{"ext": code, "hex": ...}``, times ISO 8601 text, not-a-number and infinities text, integers
-    beyond 2**53 text; a map whose keys are not all text becomes a list of pairs, ``{"pairs": [[key, value], ...]}``.
-    Arrays become ``{"array": library, "dtype": ..., "shape": [...]}``.
+    Bytes become ``{"bytes": base64}`` (``{"hex": ...}`` up to 32 of them), opaque values ``{"opaque": serializer,
+    "size": n}``, extension types ``{"ext": code, "hex": ...}``, times ISO 8601 text, not-a-number and infinities text,
+    integers beyond 2**53 text; a map whose keys are not all text becomes a list of pairs, ``{"pairs": [[key, value],
+    ...]}``. Arrays become ``{"array": library, "dtype": ..., "shape": [...]}``.
     """
     if depth > NESTING_MAX:
         return "..."

@@ -24,13 +24,13 @@ _keys: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
 
 class Row(NamedTuple):
-    """One fact of an agent."""
+    """One exported item of an agent."""
 
     agent: str
     kind: str
     """agent, state, mailbox, timer, output, step, question, dead_letter, in_flight or unrouted."""
     field: str | None
-    """Only of state."""
+    """The field name, for rows of kind ``state``."""
     key: Any
     """The key in a keyed field; None for a value. Other kinds: the position, from 0."""
     value: Any
@@ -47,20 +47,20 @@ def rows_of(reader: EpochReader, only: Collection[str] = ()) -> Iterator[Row]:
                     agent, "state", field.name, decode_value(key, name) if key else None, value_of(field, data, name)
                 )
         for kind, documents in lists_of(reader, agent).items():
-            yield from (Row(agent, kind, None, at, each) for at, each in enumerate(documents))
+            yield from (Row(agent, kind, None, index, document) for index, document in enumerate(documents))
     for agent, lists in sorted(under_way(reader).items()):
         for kind, documents in lists.items() if not only or agent in only else ():
-            yield from (Row(agent, kind, None, at, each) for at, each in enumerate(documents))
+            yield from (Row(agent, kind, None, index, document) for index, document in enumerate(documents))
 
 
 def facts_of(reader: EpochReader, agent: str) -> dict[str, Any]:
     """Where an agent was, and what it was doing."""
-    found = reader.agent_snapshot(agent)
+    record = reader.agent_snapshot(agent)
     return {
         "participant": reader.snapshot(reader.host_of(agent)).participant,
-        "state_version": found.state_version,
-        "running": found.running,
-        "stopped": found.dead,
+        "state_version": record.state_version,
+        "running": record.running,
+        "stopped": record.dead,
     }
 
 
@@ -77,7 +77,7 @@ def entries_of(reader: EpochReader, field: FieldRef, name: str) -> dict[bytes, b
         for key in _keys(msgpack_of(field, reader.read(field.removed), name)) if field.removed else ():
             entries.pop(bytes(key), None)
     except (msgspec.MsgspecError, RecursionError) as error:
-        raise ObjectCorrupt("get", name, f"not what it must be: {printable(error)}") from None
+        raise ObjectCorrupt("get", name, f"invalid content: {printable(error)}") from None
     return entries
 
 
@@ -96,8 +96,8 @@ def lists_of(reader: EpochReader, agent: str) -> dict[str, list[dict[str, Any]]]
         "output": list(map(shown_output, reader.outputs(agent))),
         "step": list(map(shown_step, reader.journal(agent))),
         "question": [
-            {**shown_question(each), "left_ms": None if each.left_ns < 0 else each.left_ns // 1_000_000}
-            for each in reader.questions(agent)
+            {**shown_question(question), "left_ms": None if question.left_ns < 0 else question.left_ns // 1_000_000}
+            for question in reader.questions(agent)
         ],
         "dead_letter": [shown_letter(agent, letter) for letter in reader.dead_letters(agent)],
     }
@@ -105,15 +105,15 @@ def lists_of(reader: EpochReader, agent: str) -> dict[str, list[dict[str, Any]]]
 
 def under_way(reader: EpochReader) -> dict[str, dict[str, list[dict[str, Any]]]]:
     """Messages that are in no mailbox yet, by target and kind."""
-    found: dict[str, dict[str, list[dict[str, Any]]]] = {}
+    by_target: dict[str, dict[str, list[dict[str, Any]]]] = {}
 
     def add(kind: str, messages: list[Envelope]) -> None:
         for message in messages:
-            found.setdefault(message.target, {}).setdefault(kind, []).append(shown_message(message))
+            by_target.setdefault(message.target, {}).setdefault(kind, []).append(shown_message(message))
 
     for channel in reader.manifest.channels:
         if channel.messages:
             add("in_flight", reader.channel(channel.source, channel.target))
     for member in reader.manifest.members:
         add("unrouted", reader.unrouted(member.participant))
-    return found
+    return by_target

@@ -22,7 +22,7 @@ T = TypeVar("T")
 
 
 class Page(msgspec.Struct, frozen=True, kw_only=True):
-    """Which entries of each map and list are wanted. Pages of a map go by its sorted keys."""
+    """Selects the entries of each map and list to return. Maps are paginated in key order."""
 
     field: str | None = None
     key: str | None = None
@@ -37,7 +37,7 @@ def is_key(wanted: str, key: object) -> bool:
 
 
 class Pager:
-    """Cuts one page out of maps and lists, and counts what they have."""
+    """Slices one page from maps and lists, and records their total sizes."""
 
     def __init__(self, page: Page) -> None:
         self._page = page
@@ -56,7 +56,7 @@ class Pager:
         if self._page.limit is None and not self._page.offset:
             return value
         numbers = all(isinstance(key, int | float) for key in value)
-        # To sort a million keys for one page would hold Python's lock, and with it the agents, for a second.
+        # Sorting a million keys for one page would hold the GIL, and so block the agents, for a second.
         wanted_keys = len(value) if self._page.limit is None else self._page.offset + self._page.limit + 1
         return {key: value[key] for key in self.part(nsmallest(wanted_keys, value, key=None if numbers else str))}
 
@@ -77,21 +77,21 @@ class PageReader(EpochReader):
         self._fields: dict[str, Any] = {}
 
     def state_page(self, agent: str) -> dict[str, Any]:
-        """What a page says beside the agent's document."""
-        document, found = self.document(agent), self.agent_snapshot(agent)
+        """The agent's document, with pagination metadata."""
+        document, record = self.document(agent), self.agent_snapshot(agent)
         for timer in document["timers"]:
             timer["in_ms"] = timer["in_ns"] // 1_000_000
         for question in document["questions"]:
             question["left_ms"] = None if question["left_ns"] is None else question["left_ns"] // 1_000_000
-        keyed = [each.name for each in found.fields if each.shape == "keyed" and each.name in self._pager.counts]
+        keyed = [field.name for field in record.fields if field.shape == "keyed" and field.name in self._pager.counts]
         return {
             **document,
             # keyed field -> list of [key, value], whatever the keys are, and also if it is empty
             "keyed": {name: shown(list(self._fields[name].items())) for name in keyed},
             "counts": self._pager.counts,  # field that is a map or list -> its entries, on all pages
-            "mailbox_count": found.mailbox_count,  # on all pages
-            "timers_count": found.timers_count,  # on all pages
-            "dead_letters_count": found.letters_count,  # on all pages
+            "mailbox_count": record.mailbox_count,  # on all pages
+            "timers_count": record.timers_count,  # on all pages
+            "dead_letters_count": record.letters_count,  # on all pages
             "more": self._pager.more,  # whether there is a next page
         }
 
@@ -108,13 +108,13 @@ class PageReader(EpochReader):
         return msgspec.structs.replace(whole, fields=self._fields)
 
     def mailbox(self, agent: str) -> list[Envelope]:
-        """The page's part."""
+        """Return this page of the mailbox."""
         return [] if self._page.field else self._pager.part(super().mailbox(agent))
 
     def timers(self, agent: str) -> list[tuple[int, Envelope]]:
-        """The page's part."""
+        """Return this page of the timers."""
         return [] if self._page.field else self._pager.part(super().timers(agent))
 
     def dead_letters(self, agent: str) -> list[Letter]:
-        """The page's part."""
+        """Return this page of the dead letters."""
         return [] if self._page.field else self._pager.part(super().dead_letters(agent))

@@ -1,4 +1,4 @@
-"""The list of tasks as the API and the command ask for it and show it."""
+"""Query parsing and response types for the task list. A task is all turns caused by one input."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ class ListedTask(msgspec.Struct, kw_only=True):
     state: str
     """``failed``, ``waiting`` for a person, ``running``, ``cancelled``, ``undone`` or ``done``."""
     agent: str
-    """That got the input."""
+    """The agent that received the input."""
     type: str
-    """Of the input."""
+    """The input's message type."""
     labels: dict[str, str]
-    """That came with the input."""
+    """The input's labels."""
     began_ms: float
-    """Of the turn on the input."""
+    """Start of the turn that handled the input."""
     changed_ms: float
     """When a turn of it last ended or began to wait, within the time that was asked for."""
     at: str
@@ -43,7 +43,7 @@ class ListedTask(msgspec.Struct, kw_only=True):
     reason: str
     """The question or the error, cut after 500 characters."""
     cursor: str
-    """Its place in the list."""
+    """Its position in the list."""
 
 
 class TaskList(msgspec.Struct, kw_only=True):
@@ -54,7 +54,7 @@ class TaskList(msgspec.Struct, kw_only=True):
     more: bool
     """Whether there is another page."""
     before: str | None
-    """Gives that page."""
+    """The cursor for the next page."""
     unanswered: list[Unanswered]
     """Empty if nothing is missing. Otherwise tasks may be missing, or have another state by now."""
 
@@ -66,19 +66,21 @@ def wanted_by(query: Mapping[str, str]) -> Wanted:
         raise ConfigError(ascii(unknown[0][:60]), f"there is no such filter; use {', '.join(_NAMES)} or label.NAME")
     state, kind, before = query.get("state", ""), query.get("kind", ""), query.get("before", "")
     if state and state not in STATES:
-        raise ConfigError("state", f"{state[:60]!a} is none of {', '.join(STATES)}")
+        raise ConfigError("state", f"{state[:60]!a} is not one of {', '.join(STATES)}")
     if not re.fullmatch(r"[\w.-]*", kind):
-        raise ConfigError("kind", f"{kind[:60]!a} is no kind; that of the agent claim/4711 is claim")
-    if not (place := re.fullmatch(r"([0-9]{1,19})-([0-9]{1,10})", before or f"{NO_END}-0")):
-        raise ConfigError("before", f"{before[:60]!a} is no cursor; take it from the page before")
+        raise ConfigError("kind", f"{kind[:60]!a} is not a valid kind; the kind of the agent claim/4711 is claim")
+    if not (cursor := re.fullmatch(r"([0-9]{1,19})-([0-9]{1,10})", before or f"{NO_END}-0")):
+        raise ConfigError("before", f"{before[:60]!a} is not a valid cursor; use the one from the previous page")
     try:
-        labels = label_headers({x.removeprefix(_LABEL): value for x, value in query.items() if x.startswith(_LABEL)})
+        labels = label_headers(
+            {name.removeprefix(_LABEL): value for name, value in query.items() if name.startswith(_LABEL)}
+        )
     except LimitExceeded as error:
         raise ConfigError("label", str(error)) from None
 
     def number(name: str, default: int) -> int:
         if not re.fullmatch(r"[0-9]{0,18}", text := query.get(name, "")):
-            raise ConfigError(name, f"{text[:60]!a} is no whole number")
+            raise ConfigError(name, f"{text[:60]!a} is not a whole number")
         return int(text or default)
 
     since, until = number("since_ms", 0) * 1000, number("until_ms", NO_END // 1000) * 1000 + 999
@@ -91,40 +93,40 @@ def wanted_by(query: Mapping[str, str]) -> Wanted:
         labels=labels_in(tuple(labels.items())),
         since=since,
         until=until,
-        before=(int(place[1]), int(place[2])),
+        before=(int(cursor[1]), int(cursor[2])),
         limit=max(1, min(number("limit", 50), CONSULT_ROWS_MAX)),
     )
 
 
 def list_tasks(lookup: Lookup, wanted: Wanted) -> TaskList:
     """A page of tasks. It blocks, and raises `StoreError`."""
-    present = [as_note(each) for each in lookup.unstored if each.outcome == "open"]
-    reader = TaskReader(*lookup.source, [each for each in lookup.unstored if each.outcome != "open"])
-    found, more = reader.page(wanted, present)
-    rows = [_row(each, reader) for each in found]
+    present = [as_note(turn) for turn in lookup.unstored if turn.outcome == "open"]
+    reader = TaskReader(*lookup.source, [turn for turn in lookup.unstored if turn.outcome != "open"])
+    tasks, more = reader.page(wanted, present)
+    rows = [_row(task, reader) for task in tasks]
     before = rows[-1].cursor if more and rows else None
     return TaskList(tasks=rows, more=before is not None, before=before, unanswered=lookup.missing(reader))
 
 
-def _row(found: Found, reader: TaskReader) -> ListedTask:
-    message, reason = found.first.message, ""
-    if found.cause is not None:
-        cause = shown_turn(found.cause, reader.line)
+def _row(task: Found, reader: TaskReader) -> ListedTask:
+    message, reason = task.first.message, ""
+    if task.cause is not None:
+        cause = shown_turn(task.cause, reader.line)
         reason = cause.reason
         if cause.decided_by or cause.outcome == DROPPED:
             reason = cause.outcome + (f" by {cause.decided_by}" if cause.decided_by else "")
-        for step in cause.steps if found.state == WAITING else ():
+        for step in cause.steps if task.state == WAITING else ():
             asked = f"step {step.name} is in doubt" if step.question is msgspec.UNSET else step.question
             reason = asked if isinstance(asked, str) else msgspec.json.encode(asked).decode()
     return ListedTask(
-        token=found.token,
-        state=found.state,
+        token=task.token,
+        state=task.state,
         agent=message.target,
         type=message.type,
         labels=labels_in(message.headers),
-        began_ms=found.first.began / 1e6,
-        changed_ms=found.place[0] / 1000,
-        at="" if found.cause is None else found.cause.message.target,
+        began_ms=task.first.began / 1e6,
+        changed_ms=task.place[0] / 1000,
+        at="" if task.cause is None else task.cause.message.target,
         reason=reason[:_REASON_CHARS_MAX],
-        cursor="{}-{}".format(*found.place),
+        cursor="{}-{}".format(*task.place),
     )

@@ -35,93 +35,95 @@ _OFFSET: Final = re.compile(r"(?:UTC|GMT)?(?:([+-])(0?\d|1[0-4])(?::?([0-5]\d))?
 
 
 def read_time(name: str, text: str, now: datetime) -> datetime:
-    """A time with its zone, which is this machine's unless the text has one. A time of day alone is the last one that has passed.
+    """Parse a time, by default in the local zone. A time of day alone means its most recent occurrence.
 
-    One with whole seconds is the end of that second. Commands print times so, and such a time must name its own epoch.
+    A time with whole seconds means the end of that second, so that a time printed by the CLI selects its own epoch.
 
     Raises:
-        ConfigError: It is no time.
+        ConfigError: The text is not a valid time.
     """
-    words = " ".join(bare(text).split())
-    words = _PAGE_DAY.sub(lambda day: f"{day[3]}-{_MONTHS.index(day[2].lower()) + 1}-{day[1]}", words)
-    what = f"{text[:60]!a}"
+    cleaned = " ".join(bare(text).split())
+    cleaned = _PAGE_DAY.sub(lambda day: f"{day[3]}-{_MONTHS.index(day[2].lower()) + 1}-{day[1]}", cleaned)
+    quoted = f"{text[:60]!a}"
     with suppress(ValueError, OverflowError, OSError):
-        if words.lower() == "now":
+        if cleaned.lower() == "now":
             return now.astimezone()
-        if words.lower().endswith(" ago"):
+        if cleaned.lower().endswith(" ago"):
             with suppress(ConfigError):
-                return (now - timedelta(milliseconds=read_duration_ms(name, words[:-4]))).astimezone()
-        elif re.fullmatch(r"[0-9]{13}", words):  # milliseconds, as in the documents of the API
-            return (datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=int(words), microseconds=999)).astimezone()
-        elif (found := _TIME.fullmatch(words)) and (found["day"] or found["mark"] == ":" or found["half"]):
-            return _moment(name, what, found, now)
+                return (now - timedelta(milliseconds=read_duration_ms(name, cleaned[:-4]))).astimezone()
+        elif re.fullmatch(r"[0-9]{13}", cleaned):  # milliseconds, as in the documents of the API
+            return (
+                datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=int(cleaned), microseconds=999)
+            ).astimezone()
+        elif (match := _TIME.fullmatch(cleaned)) and (match["day"] or match["mark"] == ":" or match["half"]):
+            return _moment(name, quoted, match, now)
     examples = '"14:01", "yesterday 23:30", "2h ago", "2026-03-01 14:01" or "2026-03-01T14:01:30Z"'
     try:
         when = _as_python_reads(text, now)
     except (ValueError, OverflowError, OSError):
-        raise ConfigError(name, f"{what} is no time: give one such as {examples}") from None
-    warn_of_reading(f"{name}: {what} is read as {in_words(when)}; a clear form is one such as {examples}")
+        raise ConfigError(name, f"{quoted} is no time: give one such as {examples}") from None
+    warn_of_reading(f"{name}: {quoted} is read as {in_words(when)}; a clear form is one such as {examples}")
     return when
 
 
 def _as_python_reads(text: str, now: datetime) -> datetime:
     """Scripts rely on the odd forms that `fromisoformat` takes, such as any character between date and time."""
-    words = re.sub(r" *(UTC|Z)$", "+00:00", text.strip().upper())
-    if found := _OF_DAY.fullmatch(words):
-        clock = time.fromisoformat(found[2].zfill(2) + found[3])
-        when = datetime.combine(_day(found[1] or "", clock, now.astimezone(clock.tzinfo)), clock)
+    cleaned = re.sub(r" *(UTC|Z)$", "+00:00", text.strip().upper())
+    if match := _OF_DAY.fullmatch(cleaned):
+        clock = time.fromisoformat(match[2].zfill(2) + match[3])
+        when = datetime.combine(_day(match[1] or "", clock, now.astimezone(clock.tzinfo)), clock)
     else:
-        when = datetime.fromisoformat(words if re.match(r"\d{4}-", words) else "")
+        when = datetime.fromisoformat(cleaned if re.match(r"\d{4}-", cleaned) else "")
     return when if when.tzinfo else when.astimezone()
 
 
 def _day(word: str, clock: time, now: datetime) -> date:
     if word[:1].isdigit():
         return date(*map(int, word.split("-")))
-    to_come = not word and clock.replace(microsecond=0, tzinfo=None) > now.time()
-    return now.date() - timedelta(word.lower() == "yesterday" or to_come)
+    in_future = not word and clock.replace(microsecond=0, tzinfo=None) > now.time()
+    return now.date() - timedelta(word.lower() == "yesterday" or in_future)
 
 
-def _moment(name: str, what: str, found: re.Match[str], now: datetime) -> datetime:
-    hour, word = int(found["hour"] or 0), found["zone"] or ""
-    if found["half"]:
-        hour = (hour % 12 if 1 <= hour <= 12 else 24) + 12 * (found["half"].lower() == "p")
-    micro = int((found["fraction"] or ("999999" if found["second"] else "")).ljust(6, "0")[:6])
-    clock, zone = time(hour, int(found["minute"] or 0), int(found["second"] or 0), micro), _zone(word)
-    shown = datetime.combine(_day(found["day"] or "", clock, now.astimezone(zone)), clock)
-    # Where the clocks change, a reading belongs to two moments or to none.
+def _moment(name: str, quoted: str, match: re.Match[str], now: datetime) -> datetime:
+    hour, word = int(match["hour"] or 0), match["zone"] or ""
+    if match["half"]:
+        hour = (hour % 12 if 1 <= hour <= 12 else 24) + 12 * (match["half"].lower() == "p")
+    micro = int((match["fraction"] or ("999999" if match["second"] else "")).ljust(6, "0")[:6])
+    clock, zone = time(hour, int(match["minute"] or 0), int(match["second"] or 0), micro), _zone(word)
+    shown = datetime.combine(_day(match["day"] or "", clock, now.astimezone(zone)), clock)
+    # At a daylight saving transition, a local time can be ambiguous or nonexistent.
     both = dict.fromkeys(shown.replace(fold=fold, tzinfo=zone).astimezone(UTC) for fold in (0, 1))
-    moments = [each.astimezone(zone) for each in both]
-    named = [each for each in moments if zone or word.upper() in {"", str(each.tzname()).upper()}]
+    moments = [moment.astimezone(zone) for moment in both]
+    named = [moment for moment in moments if zone or word.upper() in {"", str(moment.tzname()).upper()}]
     if not named:
         raise ConfigError(
             name,
-            f"{what} has a zone that is not this machine's at that time, which is {moments[0].tzname()}: "
+            f"{quoted} has a zone that is not this machine's at that time, which is {moments[0].tzname()}: "
             "give UTC, an offset such as +01:00, or a name such as Europe/Berlin",
         )
     when = named[0].astimezone(timezone(named[0].utcoffset() or timedelta(), str(named[0].tzname())))
     if when.replace(tzinfo=None) != shown:
-        warn_of_reading(f"{name}: {what} is read as {in_words(when)}, since the clocks have skipped that time")
+        warn_of_reading(f"{name}: {quoted} is read as {in_words(when)}, since the clocks have skipped that time")
     elif len(named) > 1:
-        warn_of_reading(f"{name}: {what} came twice, and is read as the first; for the second, add {named[1]:%z}")
+        warn_of_reading(f"{name}: {quoted} came twice, and is read as the first; for the second, add {named[1]:%z}")
     return when
 
 
 def _zone(word: str) -> tzinfo | None:
-    """None: this machine's. An abbreviation counts only as a name of that, since several zones share one such as IST."""
+    """Parse a zone; None means local. Abbreviations such as IST are ambiguous, so they can only name the local zone."""
     if "/" in word and word.strip("[]")[0].isalpha():
         with suppress(KeyError):
             return ZoneInfo(word.strip("[]"))
-    elif word and (found := _OFFSET.fullmatch(word)):
-        offset = timedelta(hours=int(found[2] or 0), minutes=int(found[3] or 0))
-        return timezone(-offset if found[1] == "-" else offset)
+    elif word and (match := _OFFSET.fullmatch(word)):
+        offset = timedelta(hours=int(match[2] or 0), minutes=int(match[3] or 0))
+        return timezone(-offset if match[1] == "-" else offset)
     if word and not word.isalpha():
         raise ValueError(word)
     return None
 
 
 def in_words(when: datetime) -> str:
-    """Such as ``2026-03-01 14:01:00 CET``."""
+    """Format a time, for example as ``2026-03-01 14:01:00 CET``."""
     return f"{when:%Y-%m-%d %H:%M:%S %Z}"
 
 
@@ -133,7 +135,7 @@ def beginnings(store: ObjectStore) -> Iterator[tuple[int, int]]:
 
 
 def epoch_at(epochs: Iterable[tuple[int, int]], when: datetime) -> tuple[int, datetime]:
-    """The first of these `beginnings` that is no later than a time, and its own time in the same zone.
+    """Return the first epoch from `beginnings` that started at or before `when`, and its start time in that zone.
 
     Raises:
         ConfigError: There is none.

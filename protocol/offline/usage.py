@@ -1,4 +1,4 @@
-"""What fills a store: the stored bytes that each epoch, participant and agent names. No state is read."""
+"""Store usage: the bytes referenced by each epoch, participant and agent. No agent state is read."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ Name = TypeVar("Name", int, str)
 
 
 class Share(msgspec.Struct, Generic[Name]):
-    """The bytes that one epoch, participant or agent names."""
+    """The bytes that one epoch, participant or agent references."""
 
     name: Name
     bytes: int
     own_bytes: int
-    """No other of its kind names them."""
+    """Bytes that no other epoch, participant or agent (respectively) references."""
     shared_bytes: int
 
 
@@ -38,7 +38,7 @@ class Usage(msgspec.Struct, kw_only=True):
     bytes: int
     named_bytes: int
     orphan_bytes: int
-    """Objects that no epoch names."""
+    """Bytes of objects that no epoch references."""
     history_bytes: int
     other_bytes: int
     """Indexes and unused chunks of packs, and the store's own records."""
@@ -84,14 +84,14 @@ def measure_usage(store: ObjectStore, sizes: Mapping[str, int], *, only: int | N
     cached = CachingReader(store)
     indexes: dict[str, dict[str, int]] = {}
 
-    def measured(each: Named) -> tuple[Piece, int]:
-        if each.chunk is None:
-            return (each.key, ""), sizes[each.key] if each.key in sizes else store.size(each.key)
-        if each.key not in indexes:
-            indexes[each.key] = {entry.digest: entry.stored for entry in PackReader.open(store, each.digest).entries}
-        if each.chunk.digest not in indexes[each.key]:
-            raise ObjectCorrupt("get", each.key, f"chunk {each.chunk.digest} is not in this pack")
-        return (each.key, each.chunk.digest), indexes[each.key][each.chunk.digest]
+    def measured(ref: Named) -> tuple[Piece, int]:
+        if ref.chunk is None:
+            return (ref.key, ""), sizes[ref.key] if ref.key in sizes else store.size(ref.key)
+        if ref.key not in indexes:
+            indexes[ref.key] = {entry.digest: entry.stored for entry in PackReader.open(store, ref.digest).entries}
+        if ref.chunk.digest not in indexes[ref.key]:
+            raise ObjectCorrupt("get", ref.key, f"chunk {ref.chunk.digest} is not in this pack")
+        return (ref.key, ref.chunk.digest), indexes[ref.key][ref.chunk.digest]
 
     epochs = _Tally[int]()
     named: dict[Piece, int] = {}
@@ -100,21 +100,21 @@ def measure_usage(store: ObjectStore, sizes: Mapping[str, int], *, only: int | N
     damaged = {}
     for epoch in each_epoch(sizes, progress):
         try:
-            found = [(each, *measured(each)) for each in walk_epoch(cached, epoch)]
+            refs = [(ref, *measured(ref)) for ref in walk_epoch(cached, epoch)]
         except (ObjectMissing, ObjectCorrupt, UnsupportedVersion) as error:
             if not (is_removed(store, epoch) or is_forsaken(cached, epoch)):
                 damaged[epoch] = str(error)
             continue
-        pieces = {piece: size for _, piece, size in found}
+        pieces = {piece: size for _, piece, size in refs}
         epochs.add(epoch, pieces)
         named.update(pieces)
         if only in {None, epoch}:
-            for each, piece, size in found:
-                participants[each.participant][piece] = agents[each.agent][piece] = size
+            for ref, piece, size in refs:
+                participants[ref.participant][piece] = agents[ref.agent][piece] = size
     keys = {key for key, _ in named}
     total, used = sum(sizes.values()), sum(named.values())
     orphans = sum(size for key, size in sizes.items() if key.startswith(CONTENT_PREFIXES) and key not in keys)
-    history = sum(each.size for each in segments_in(sizes.items()))
+    history = sum(segment.size for segment in segments_in(sizes.items()))
     return Usage(
         objects=len(sizes),
         bytes=total,

@@ -1,20 +1,22 @@
-"""Verifies epochs from a store alone: promise P1, and everything that a restore will need.
+"""Verifies epochs using only the store: that the cut is consistent (P1), and that a restore has all it needs.
 
 What is checked, in this order:
     1. The manifest: its form, canonical bytes, number, cluster, signature (where keys are given), Merkle root.
-    2. Each member's local snapshot: digest, form, that it is of this epoch and participant, that it holds the agents that
-       the manifest places there.
+    2. Each member's local snapshot: digest, form, that it is of this epoch and participant, that it holds the agents
+       that the manifest places there.
     3. The channel table against the two ends of each channel, and P1 by `protocol.snapshot.cut`.
     4. The list of packs; that each is there.
     5. Deep: each pack's digest, each chunk, and what the chunks hold (`protocol.offline.verify_contents`).
 
 Rules:
     * A finding names object, participant or channel, what was expected and what was found. All findings are collected
-      unless the caller wants only the first. A store that fails is a finding, too: an epoch that cannot be read cannot be restored.
-    * Nothing is decoded before its digest fits, and nothing is ever imported or unpickled.
-    * A note says what is no damage: a signature that was not checked, an earlier manifest that is not there any more.
+      unless the caller wants only the first. A store that fails is a finding, too: an epoch that cannot be read cannot
+      be restored.
+    * Nothing is decoded before its digest is verified, and nothing is ever imported or unpickled.
+    * Notes report harmless conditions, such as an unchecked signature or a deleted earlier manifest.
 
-It does not see the ledger. The report has the manifest's digest, which can be compared with the one that the ledger sealed.
+It does not see the ledger. The report has the manifest's digest, which can be compared with the one that the ledger
+sealed.
 """
 
 from __future__ import annotations
@@ -108,23 +110,23 @@ def verify_all(
 
 
 def committed_epochs(store: ObjectStore) -> tuple[Epoch, ...]:
-    """Epochs that have a manifest, ascending. For people and checks; the newest epoch comes from the ledger."""
+    """Epochs that have a manifest, ascending. For display and checks; the newest epoch comes from the ledger."""
     return tuple(epoch for epoch in _listed(store) if not is_forsaken(store, epoch))
 
 
 def newest_epoch(store: ObjectStore, *, before: int = EPOCH_MAX + 1) -> Epoch | None:
     """The newest epoch with a lower number that has a manifest. Reads as few objects as possible."""
-    return next((each for each in reversed(_listed(store)) if each < before and not is_forsaken(store, each)), None)
+    return next((epoch for epoch in reversed(_listed(store)) if epoch < before and not is_forsaken(store, epoch)), None)
 
 
 def _listed(store: ObjectStore) -> list[Epoch]:
     """Epochs with a manifest or a tombstone, ascending."""
-    found = (epoch_of_key(key) for key in store.list(EPOCHS_PREFIX))
-    return [epoch for epoch in found if epoch is not None]
+    epochs = (epoch_of_key(key) for key in store.list(EPOCHS_PREFIX))
+    return [epoch for epoch in epochs if epoch is not None]
 
 
 class Verifier:
-    """Verifies epochs of one store and remembers which packs and chunks were right.
+    """Verifies epochs of one store, caching which packs and chunks are intact.
 
     Without `chain` there is no note on the previous manifest, which costs a listing for each epoch.
     """
@@ -187,7 +189,7 @@ class _Run:
         self.signature: SignatureState = "not checked"
 
     def check(self) -> None:
-        """Everything, in order. Raises `EnoughFound`."""
+        """Run all checks in order. Raises `EnoughFound`."""
         self._key = self._into.attempt(partial(manifest_key, self._epoch), key=EPOCHS_PREFIX) or ""
         data = self._get(self._key, MANIFEST_BYTES_MAX) if self._key else None
         if data is None:
@@ -243,9 +245,9 @@ class _Run:
         self._into.count("members", len(manifest.members))
         self._into.count("agents", sum(len(member.agents) for member in manifest.members))
         self._into.count("channels", len(manifest.channels))
-        self._expect("manifest", "the manifest lies under another epoch's key", self._epoch, manifest.epoch)
+        self._expect("manifest", "the manifest is stored under another epoch's key", self._epoch, manifest.epoch)
         root = merkle_root(manifest.members, manifest.channels)
-        self._expect("manifest", "the Merkle root is not that of its members and channels", root, manifest.merkle_root)
+        self._expect("manifest", "the Merkle root does not match its members and channels", root, manifest.merkle_root)
         cluster = self._cluster_of_store()
         if cluster is not None:
             self._expect("foreign", "the manifest is of another cluster", cluster, manifest.cluster)
@@ -281,8 +283,9 @@ class _Run:
             self._into.notes.append(f"it names no previous manifest, though that of epoch {earlier} is there")
             return
         self._into.notes.append(
-            f"the previous manifest, {manifest.previous[:19]}..., is not the newest earlier one in the store: retention "
-            "removed it, its epoch was sealed and forsaken, or an older epoch was put back"
+            f"the previous manifest, {manifest.previous[:19]}..., is not the newest earlier one in the store: "
+            "retention "
+            "removed it, its epoch was sealed and abandoned, or an older epoch was restored"
         )
 
     # --- members ----------------------------------------------------------------------------------------------------
@@ -298,26 +301,26 @@ class _Run:
             own["epoch"] = min(manifest.epoch, snapshot.epoch)  # it may be reported again
         if member.left:
             own = {"epoch": member.left.epoch, "session": member.session}
-        for what, expected in {"cluster": manifest.cluster, **own}.items():
-            found = getattr(snapshot, what)
+        for field, expected in {"cluster": manifest.cluster, **own}.items():
+            found = getattr(snapshot, field)
             if expected != found:
-                detail = f"the local snapshot is of another {what}"
+                detail = f"the local snapshot is of another {field}"
                 self._into.add("foreign", detail, key=key, participant=name, expected=expected, found=found)
-        had = snapshot.shards or NO_SHARDS
-        shards = member.shards or NO_SHARDS if member.left else had
+        snapshot_shards = snapshot.shards or NO_SHARDS
+        shards = member.shards or NO_SHARDS if member.left else snapshot_shards
         if shards:
             self._into.count("agents", sum(agent.id in shards for agent in snapshot.agents))
-        if shards - had:
-            self._into.add("agents", f"the local snapshot lacks {shards - had}", key=key, participant=name)
+        if shards - snapshot_shards:
+            self._into.add("agents", f"the local snapshot lacks {shards - snapshot_shards}", key=key, participant=name)
         if manifest.parts and not member.left:
             return snapshot  # an outline places no agents: the snapshot does
-        placed, held = tuple(sorted(member.agents)), tuple(agent.id for agent in snapshot.agents if agent.id not in had)
-        # A member that has only released some shards went on getting messages for the others.
-        if (
-            member.left
-            and (member.agents or not had - shards)
-            and any(channel.messages for channel in snapshot.incoming)
-        ):
+        placed, held = (
+            tuple(sorted(member.agents)),
+            tuple(agent.id for agent in snapshot.agents if agent.id not in snapshot_shards),
+        )
+        # A member that released only some shards kept receiving messages for the others.
+        fully_suspended = member.left and (member.agents or not snapshot_shards - shards)
+        if fully_suspended and any(channel.messages for channel in snapshot.incoming):
             self._into.add("agents", "messages were on their way to suspended agents", key=key, participant=name)
         if placed != held and not (member.left and {*placed} <= {*held}):
             self._into.add(
@@ -341,7 +344,7 @@ class _Run:
             name = "->".join(channel)
             if not members.issuperset(channel):
                 self._into.add(
-                    "channel-table", "a channel of somebody who is not a member", key=self._key, channel=name
+                    "channel-table", "a channel of a participant that is not a member", key=self._key, channel=name
                 )
             elif snapshots.keys() >= set(channel) and expected != found:
                 self._into.add(
@@ -357,7 +360,7 @@ class _Run:
         topology = self._topology(manifest)
         if topology is None:
             return
-        for violation in violations(topology, {ParticipantId(name): each for name, each in snapshots.items()}):
+        for violation in violations(topology, {ParticipantId(name): snapshot for name, snapshot in snapshots.items()}):
             # A local snapshot that could not be read is a finding already. Its channels cannot be checked.
             ends: tuple[str, ...] = violation.channel or ()
             if violation.participant is not None:
@@ -382,7 +385,7 @@ class _Run:
         try:
             return Topology(TopologyVersion(manifest.topology), members)
         except ConfigError as error:
-            self._into.add("manifest", f"its members are no topology: {error}", key=self._key)
+            self._into.add("manifest", f"its members do not form a valid topology: {error}", key=self._key)
             return None
 
     def _add_violation(self, violation: Violation) -> None:

@@ -1,8 +1,8 @@
 """The deep part of a verification: every pack, every chunk, and what the chunks hold.
 
-Recorded items are parsed and counted again. They are also hashed again if the recording begins at the stream's first item; otherwise
-their digest continues a hash that no object holds. Mailboxes, timers and values are decoded without the user's classes
-(`protocol.epochs.contents`).
+Recorded items are parsed and counted again. They are also hashed again if the recording begins at the stream's first
+item; otherwise their digest continues a hash that no object holds. Mailboxes, timers and values are decoded without the
+user's classes (`protocol.epochs.contents`).
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ if TYPE_CHECKING:
 _T = TypeVar("_T")
 
 VERIFIED_CHUNKS_MAX: Final = 1_000_000
-"""Chunks remembered as right while several epochs are verified; most are shared by neighbours."""
+"""Size of the cache of verified chunks. Consecutive epochs share most chunks."""
 
 
 class ContentVerifier:
-    """Checks packs, chunks and contents; remembers over several epochs what was right."""
+    """Checks packs, chunks and their contents, caching successful checks across epochs."""
 
     def __init__(self, store: ObjectStore) -> None:
         self._store = store
@@ -85,13 +85,13 @@ class ContentVerifier:
             self._gone.add(pack)
         elif found != pack:
             into.add(
-                "corrupt", "the pack's bytes are not those of its name", key=pack_key(pack), expected=pack, found=found
+                "corrupt", "the pack's checksum does not match its name", key=pack_key(pack), expected=pack, found=found
             )
         else:
             self._good_packs.add(pack)
 
     def _digest_of(self, pack: str) -> str:
-        """Digest of a pack's bytes; its id if it is repacked and whole."""
+        """Digest of a pack's bytes; its id if it is repacked and intact."""
         try:
             found = self._hash(pack_key(pack))
         except ObjectCorrupt:
@@ -112,16 +112,16 @@ class ContentVerifier:
         return DIGEST_PREFIX + hasher.hexdigest()
 
     def is_good(self, refs: Iterable[ChunkRef]) -> bool:
-        """Whether an epoch that was verified before had all of these chunks, and they were right."""
+        """Whether all of these chunks have already been verified."""
         return all(ref in self._good_chunks for ref in refs)
 
     def mark_good(self, refs: Iterable[ChunkRef]) -> None:
-        """Remember these as right."""
+        """Record these chunks as verified."""
         if len(self._good_chunks) < VERIFIED_CHUNKS_MAX:
             self._good_chunks.update(refs)
 
     def is_gone(self, refs: Iterable[ChunkRef]) -> bool:
-        """Whether any of these lies in a pack that cannot be read, which is a finding already."""
+        """Whether any of these chunks is in an unreadable pack, which has already been reported."""
         return any(ref.pack in self._gone for ref in refs)
 
     def read(self, ref: ChunkRef) -> bytes:
@@ -130,7 +130,7 @@ class ContentVerifier:
 
 
 class _Check:
-    """One participant's contents."""
+    """Checks the contents of one participant's snapshot."""
 
     def __init__(self, verifier: ContentVerifier, participant: str, into: Findings) -> None:
         self._verifier = verifier
@@ -183,14 +183,14 @@ class _Check:
         count: int,
         decode: Callable[[bytes, str], Sequence[object]],
     ) -> None:
-        """Chunks that hold a list of this length."""
+        """Check that the chunks decode to a list of `count` items."""
         data = self._join(refs, place)
         if data is None:
             return
-        found = self._decoded(partial(decode, data, place))
-        if found is not None:
-            self._into.count(name, len(found))
-            self._compare(place, count, len(found))
+        items = self._decoded(partial(decode, data, place))
+        if items is not None:
+            self._into.count(name, len(items))
+            self._compare(place, count, len(items))
 
     def messages(self, place: str, refs: tuple[ChunkRef, ...], count: int) -> None:
         data = self._join(refs, place)
@@ -223,7 +223,7 @@ class _Check:
         if skipped >= 0 and (found := digest(b"".join(items[skipped:]))) != incoming.digest:
             self._into.add(
                 "digest",
-                "what was recorded is all that its digest is over, and not the bytes that were sent",
+                "the recorded items do not match the digest of the bytes that were sent",
                 participant=self._participant,
                 channel=channel,
                 expected=incoming.digest,
@@ -245,10 +245,10 @@ class _Check:
             whole = tuple(ref for segment in field.segments for ref in segment)
             self._unit(whole, reading(contents.decode_value) if plain else None, place)
         if field.removed:
-            self._unit(field.removed, reading(contents.decode_keys), f"{place}, keys that have gone")
+            self._unit(field.removed, reading(contents.decode_keys), f"{place}, removed keys")
 
     def _unit(self, refs: tuple[ChunkRef, ...], decode: Callable[[bytes, str], object] | None, place: str) -> None:
-        """Decode chunks that hold one value together; None: they are opaque."""
+        """Check chunks that together hold one value. Without `decode`, only their digests are checked."""
         if refs and self._verifier.is_good(refs):
             return
         data = self._join(refs, place)
@@ -258,7 +258,7 @@ class _Check:
             self._verifier.mark_good(refs)
 
     def _join(self, refs: tuple[ChunkRef, ...], place: str, channel: str = "") -> bytes | None:
-        """Chunks joined, or None after each that cannot be read was named."""
+        """Join the chunks. If any is unreadable, report it and return None."""
         total = sum(ref.bytes for ref in refs)
         if total > CONTENT_BYTES_MAX:
             self._into.add(
@@ -282,8 +282,8 @@ class _Check:
             )
             for ref in refs
         ]
-        whole = [part for part in parts if part is not None]
-        return b"".join(whole) if len(whole) == len(parts) else None
+        readable = [part for part in parts if part is not None]
+        return b"".join(readable) if len(readable) == len(parts) else None
 
     def _decoded(self, decode: Callable[[], _T], channel: str = "") -> _T | None:
         return self._into.attempt(decode, participant=self._participant, channel=channel)
@@ -292,7 +292,7 @@ class _Check:
         if expected != found:
             self._into.add(
                 "content",
-                f"{place}: another number than the local snapshot says",
+                f"{place}: the count differs from the local snapshot",
                 participant=self._participant,
                 channel=channel,
                 expected=expected,

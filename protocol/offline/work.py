@@ -1,4 +1,4 @@
-"""Finds in a cut what the team has left to do. If there is nothing, only outside input or a timer can bring new work."""
+"""Detects quiescence from an epoch. With no pending work in the cut, only external input or a timer can create more."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ if TYPE_CHECKING:
 
 
 class Work(NamedTuple):
-    """What a cut shows."""
+    """The pending work in an epoch."""
 
     epoch: int
     left: list[str]
-    """The first pieces of work, in words."""
+    """Descriptions of the first few pending items."""
     inputs: int = 0
     """It changes whenever outside input reaches an agent."""
 
 
 def work_in(store: ObjectStore, outline: Manifest, *, timers: bool) -> Work:
-    """The work in an epoch. With `timers`, also timers count that are not due. Blocks."""
+    """Find the pending work in an epoch. With `timers`, timers that are not yet due count too. Blocks."""
     stored = StoredEpoch(store, outline, sleepers=timers)
     left = list(islice(_left(stored, EpochReader(store, outline), timers=timers), WORK_NAMED_MAX))
     inputs = sum(stored.without_sleepers(name).input_position or 0 for name in stored.rows)
@@ -47,10 +47,12 @@ def _left(stored: StoredEpoch, reader: EpochReader, *, timers: bool) -> Iterator
             elif agent.timers_count and (timers or (agent.timers_at and agent.next_timer <= part.timers_age(agent))):
                 yield f"{agent.id} has a timer"
         named = {agent.id for agent in part.agents}
-        for each in (each for each in stored.sleeping(name) if each.agent not in named):
-            yield f"{each.agent} waits for the answer to a question" if each.token else f"{each.agent} is in a turn"
+        for turn in (turn for turn in stored.sleeping(name) if turn.agent not in named):
+            yield f"{turn.agent} waits for the answer to a question" if turn.token else f"{turn.agent} is in a turn"
         yield from (
-            f"messages are on their way from {each.source} to {name}" for each in part.incoming if each.messages
+            f"messages are on their way from {channel.source} to {name}"
+            for channel in part.incoming
+            if channel.messages
         )
         if part.unrouted_count and (not row.left or reader.unrouted(name)):
             yield f"{name} holds messages for agents without a host"

@@ -1,12 +1,13 @@
-"""Outputs, which agents emit to the world outside: their identity, and the fence that refuses processes that were declared dead.
+"""The identity of outputs that agents emit to external sinks, and the fencing of writers that were declared dead.
 
 Theory of operation:
-    * An output's *id* is its position in the program: id of the message that the turn handles, agent, ordinal of the emit.
-      Work that is done again after a rollback emits at the same positions, so under the same ids, whatever it emits.
-    * A sink sees a *token*: the id, scoped by cluster and sink. It keeps the token together with the output in one step,
-      and drops what comes again.
-    * Every write names its writer: participant, incarnation, session. A sink keeps the highest incarnation and sessions that it has
-      seen or was told of, and refuses older ones (T13). So the sink compares, not the client.
+    * An output's *id* is its position in the program: id of the message that the turn handles, agent, ordinal of the
+      emit. Work that is done again after a rollback emits at the same positions, so under the same ids, whatever it
+      emits.
+    * A sink sees a *token*: the id, scoped by cluster and sink. It keeps the token together with the output in one
+      step, and drops what comes again.
+    * Every write names its writer: participant, incarnation, session. A sink keeps the highest incarnation and sessions
+      that it has seen or was told of, and refuses older ones (T13). So the sink compares, not the client.
 
 Invariants: I22, I23, I30. Threats: T13.
 """
@@ -32,7 +33,7 @@ TOKEN_BYTES: Final = 16
 
 
 class Output(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """One emitted output as it lies in a local snapshot and in an outbox. Append-only: old readers skip the rest."""
+    """An emitted output, as stored in a local snapshot or outbox. Fields may only be appended."""
 
     id: bytes
     """Position: `output_id`."""
@@ -58,7 +59,7 @@ def output_id(parent: bytes, agent: bytes, ordinal: int) -> bytes:
 
 
 def output_token(cluster: ClusterIdentity, sink: str, identity: bytes) -> str:
-    """The token by which a sink knows an output: 32 hex digits. An output that is made again has the same.
+    """Return a sink's deduplication token for an output: 32 hex digits, stable across replays.
 
     Args:
         cluster: Other clusters of its name, and its forks, have other tokens.
@@ -69,7 +70,7 @@ def output_token(cluster: ClusterIdentity, sink: str, identity: bytes) -> str:
 
 
 class OlderIncarnation(FencedError):
-    """A newer incarnation has begun. The writer was declared dead, or its restore order is still on the way."""
+    """A newer incarnation has started. The writer was declared dead, or has not yet received its restore command."""
 
 
 class _Writer(NamedTuple):
@@ -79,19 +80,20 @@ class _Writer(NamedTuple):
 
 
 class FencingToken(_Writer):
-    """Who writes: sent along with every write to the outside."""
+    """Identifies the writer. Sent with every external write."""
 
     cluster: str = ""
-    """Identity of the writer's cluster. Writers of other clusters are neither older nor newer. "": the cluster has none."""
+    """Identity of the writer's cluster. Writers of other clusters are neither older nor newer. "": the cluster has
+    none."""
 
     def of(self, cluster: str) -> FencingToken:
-        """The same writer, as one of this cluster."""
+        """Return a copy that belongs to the given cluster."""
         writer = FencingToken(*self)
         writer.cluster = cluster
         return writer
 
     def header(self) -> str:
-        """As one text, for protocols that carry texts: ``incarnation/session/participant``."""
+        """Encode the token as ``incarnation/session/participant``."""
         return f"{self.incarnation}/{self.session}/{self.participant}"
 
     @classmethod
@@ -99,7 +101,7 @@ class FencingToken(_Writer):
         """The reverse of `header`.
 
         Raises:
-            ValueError: Not one.
+            ValueError: The text is not a fencing token.
         """
         incarnation, session, participant = text.split("/", 2)
         return cls(participant, int(incarnation), int(session))
@@ -120,7 +122,8 @@ def check_fence(writer: FencingToken, *, incarnation: int, session: int, where: 
     """
     if writer.incarnation < incarnation:
         raise OlderIncarnation(
-            f"{where} refuses {writer.participant}: it writes for incarnation {writer.incarnation}, and {incarnation} has begun"
+            f"{where} refuses {writer.participant}: it writes for incarnation {writer.incarnation}, "
+            f"and {incarnation} has begun"
         )
     if writer.session < session:
         raise FencedError(

@@ -1,7 +1,8 @@
 """A fence in a database table, through DB-API 2.0. Sinks compare their writers with it, and a coordinator raises it.
 
-For each sink and cluster, one row holds the incarnation, and one for each participant its session. Every transaction first updates the sink's
-row. That locks the row (in SQLite the file), so the comparison and the write behind it are one step for everybody else.
+For each sink and cluster, one row holds the incarnation, and one row per participant holds its session. Every
+transaction first updates the sink's row. That locks the row (the file, in SQLite), which makes the fence check and the
+following write atomic.
 
 Everything here blocks. The caller brings the connection, so no database driver is imported.
 """
@@ -32,21 +33,21 @@ Connection: TypeAlias = Any
 
 
 class FenceTable:
-    """The table.
+    """The SQL operations on the fence table.
 
     Args:
-        prefix: Of its name.
-        paramstyle: Of the driver (``module.paramstyle``).
+        prefix: Prefix of the table name.
+        paramstyle: The driver's ``module.paramstyle``.
 
     Raises:
-        ValueError: Another paramstyle than `PARAMETERS` knows, or a prefix that is no SQL name.
+        ValueError: The paramstyle is not in `PARAMETERS`, or the prefix is not a valid SQL identifier.
     """
 
     def __init__(self, prefix: str = DEFAULT_PREFIX, *, paramstyle: str = "qmark") -> None:
         if paramstyle not in PARAMETERS:
-            raise ValueError(f"paramstyle {paramstyle!r} is none of {', '.join(PARAMETERS)}")
+            raise ValueError(f"paramstyle {paramstyle!r} is not one of {', '.join(PARAMETERS)}")
         if not _PREFIX.match(prefix):
-            raise ValueError(f"{prefix!r} is no prefix for table names")
+            raise ValueError(f"{prefix!r} is not a valid prefix for table names")
         self.mark = PARAMETERS[paramstyle]
         """Placeholder of a parameter."""
         self.fences = f"{prefix}_fences"
@@ -66,7 +67,8 @@ class FenceTable:
         )
         cursor.execute(statement, (sink, _row(cluster)))
         if cursor.rowcount == 0:
-            # The first transaction on this sink. If there are two at once, the primary key refuses the second, which then tries again.
+            # The first transaction on this sink. If there are two at once, the primary key refuses the second, which
+            # then tries again.
             self._insert_fence(cursor, sink, _row(cluster), 0, 0)
             return 0
         return int(self._select(cursor, "incarnation", sink, _row(cluster)) or 0)
@@ -112,7 +114,7 @@ class FenceTable:
 
 
 def _row(cluster: str, participant: str = "") -> str:
-    """What stands in the column `participant`: 64 characters at most. No participant's id has an ``@``."""
+    """Return the `participant` column's value, at most 64 characters. ``@`` cannot occur in a participant id."""
     if not cluster:
         return participant
     return "@" + (blake3(f"{cluster}/{participant}".encode()).hexdigest(length=16) if participant else cluster)

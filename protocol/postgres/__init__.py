@@ -1,1 +1,1 @@
-"""The way to PostgreSQL, for logs, steps, the ledger and the store. Each transaction is one statement."""
+"""PostgreSQL access for logs, steps, the ledger and the store. Each transaction is a single statement."""

@@ -1,7 +1,7 @@
-"""The row that makes a database a cluster: its name, its secret, its store, and where its workers answer.
+"""The cluster's row in the database: its name, secret, store and worker addresses.
 
-A schema has one cluster. Whoever can read the row is its operator. `coordinator.election` says how the row changes.
-All functions block, and raise `StoreError`.
+A schema holds one cluster, and anyone who can read the row has operator rights. Each worker publishes its API address
+in a *seat* row. `coordinator.election` describes how the rows change. All functions block and raise `StoreError`.
 """
 
 from __future__ import annotations
@@ -44,27 +44,31 @@ CREATE TABLE cleancut_cluster (
   one boolean PRIMARY KEY DEFAULT true CHECK (one), format integer NOT NULL, name text NOT NULL, secret bytea NOT NULL,
   store text NOT NULL, term bigint NOT NULL DEFAULT 0, holder text NOT NULL DEFAULT '', beat bigint NOT NULL DEFAULT 0,
   url text NOT NULL DEFAULT '', last bigint NOT NULL DEFAULT 0, chain bigint NOT NULL DEFAULT 0,
-  dumped bigint NOT NULL DEFAULT 0, dump_sum bigint NOT NULL, renewed timestamptz NOT NULL DEFAULT now(), dump text NOT NULL
+  dumped bigint NOT NULL DEFAULT 0, dump_sum bigint NOT NULL, renewed timestamptz NOT NULL DEFAULT now(), \
+dump text NOT NULL
 ) WITH (fillfactor = 10);""",
 )
-"""The server's times only choose which addresses are tried. No lease rests on them."""
+"""Server timestamps only select which addresses to try. No lease depends on them."""
 SEAT_IS_FRESH: Final = f"seen > now() - interval '{3 * SEAT_NS / 1e9} s'"
 _SEATS: Final = f"SELECT url FROM cleancut_seats WHERE {SEAT_IS_FRESH} ORDER BY seen DESC"
 LEADERS_SEATS: Final = f"ARRAY({_SEATS} LIMIT {LEADERS_SEATS_MAX})"
 SEATS: Final = f"ARRAY({_SEATS} LIMIT {SEATS_TOLD_MAX})"
 _HAS_TABLE: Final = "SELECT FROM pg_tables WHERE schemaname = current_schema() AND tablename = %(table)s"
 _READ: Final = f"""
-SELECT format, name, secret, store, CASE WHEN renewed > now() - interval '{LEAD_NS / 1e9} s' THEN url ELSE '' END, {SEATS}
+SELECT format, name, secret, store, CASE WHEN renewed > now() - interval '{LEAD_NS / 1e9} s' THEN url ELSE '' \
+END, {SEATS}
 FROM cleancut_cluster"""
 _FOUND: Final = f"""
 WITH founded AS (
   INSERT INTO cleancut_cluster (format, name, secret, store, dump, dump_sum)
-  VALUES ({DATA_FORMAT}, %(name)s, %(secret)b, %(store)s, %(dump)s, %(dump_sum)s) ON CONFLICT (one) DO NOTHING RETURNING one
-) INSERT INTO cleancut_mark SELECT one, %(mark)s FROM founded ON CONFLICT (one) DO UPDATE SET mark = excluded.mark, written = DEFAULT"""
+  VALUES ({DATA_FORMAT}, %(name)s, %(secret)b, %(store)s, %(dump)s, %(dump_sum)s) \
+ON CONFLICT (one) DO NOTHING RETURNING one
+) INSERT INTO cleancut_mark SELECT one, %(mark)s FROM founded \
+ON CONFLICT (one) DO UPDATE SET mark = excluded.mark, written = DEFAULT"""
 _INDEXED: Final = (
     "SELECT tablename, hasindexes FROM pg_tables WHERE schemaname = current_schema() AND tablename ^@ 'cleancut_'"
 )
-"""A restore makes the indexes last."""
+"""Restoring a dump creates the indexes last, so they show whether it has finished."""
 _LOG_TABLES: Final = tuple(f"cleancut_{name}" for name in ("logs", "records", "files", "ledgers", "steps"))
 
 
@@ -74,11 +78,11 @@ class Cluster(msgspec.Struct, frozen=True):
     name: ClusterName
     secret: bytes
     store: str
-    """"": the store is in this database."""
+    """The store's URL; empty if the store is in this database."""
     leader: str = ""
-    """``https://host:port`` of its API; "": nobody seems to lead."""
+    """``https://host:port`` of the leader's API; empty if there seems to be no leader."""
     urls: tuple[str, ...] = ()
-    """That, and the APIs of some other workers, which pass requests on. Those of the last seconds may have ended."""
+    """The leader's URL, plus some workers that forward requests. Recently exited workers may be included."""
     is_copy: bool = False
     """It runs in dry-run beside its original, with the same identity."""
 
@@ -87,7 +91,7 @@ class Cluster(msgspec.Struct, frozen=True):
 
     @property
     def keys(self) -> ClusterKeys:
-        """What is derived from the secret."""
+        """The keys derived from the secret."""
         return ClusterKeys.from_secret(self.secret)
 
     @property
@@ -105,7 +109,7 @@ class Cluster(msgspec.Struct, frozen=True):
 
 
 def has_table(pool: Pool, table: str) -> bool:
-    """Only the first schema of the ``search_path`` counts, so that staging's schema never falls back on production's."""
+    """Whether the table exists in the first ``search_path`` schema, so staging never falls back to production."""
     return bool(pool.run(f"SELECT EXISTS ({_HAS_TABLE})", table=table)[0][0])
 
 
@@ -119,9 +123,10 @@ def demand_whole(pool: Pool) -> None:
 
 
 def read_cluster(pool: Pool) -> Cluster | None:
-    """The database's cluster; None: it has none. Nothing is made.
+    """Read the database's cluster, or return None if it has none. Creates nothing.
 
-    A copy has the addresses, the secret and the store of its original. So this raises as `Witness.check`, and gives none of them out.
+    A copied database has its original's addresses, secret and store. To avoid exposing them, this raises like
+    `Witness.check`.
     """
     if (cluster := read_unchecked(pool)) is None:
         return None
@@ -133,7 +138,7 @@ def read_cluster(pool: Pool) -> Cluster | None:
 
 
 def read_unchecked(pool: Pool) -> Cluster | None:
-    """The row, which may be a copy. Raises `ConfigError` if it is a later version's."""
+    """Read the row without checking whether the database is a copy. Raises `ConfigError` for a newer format."""
     if not has_table(pool, "cleancut_cluster") or not (rows := pool.run(_READ)):
         return None
     version, name, secret, store, leader, seats = rows[0]
@@ -163,7 +168,10 @@ def create_own_schema(pool: Pool) -> None:
 
 
 def found_cluster(pool: Pool, name: str = "", store: str = "", secret: bytes | None = None, dump: str = "") -> Cluster:
-    """Make the tables and the cluster, with `dump` as its ledger. If somebody else was first, theirs is returned."""
+    """Create the tables and the cluster, with `dump` as its ledger.
+
+    If another process won the race, return its cluster.
+    """
     name, secret = cluster_name(name or DEFAULT_NAME), secret or secrets.token_bytes(SECRET_BYTES_MIN)
     create_own_schema(pool)
     pool.run(SCHEMA)
@@ -178,5 +186,5 @@ def found_cluster(pool: Pool, name: str = "", store: str = "", secret: bytes | N
         dump_sum=zlib.crc32(dump.encode()),
     )
     if (cluster := read_cluster(pool)) is None:
-        raise StoreError("open", pool.where, "the cluster's row was deleted while it was made")
+        raise StoreError("open", pool.where, "the cluster's row was deleted during creation")
     return cluster

@@ -1,4 +1,4 @@
-"""The way to a PostgreSQL server. Only this file and `prepared` need psycopg, and the simulator has another way in their place."""
+"""A PostgreSQL connection. Only this module and `prepared` import psycopg; the simulator replaces both."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ _PORTS: Final = range(1, 65_536)
 
 
 class Connection:
-    """One connection, which can be opened again. Raises `ConfigError` if the URL is wrong. `setting` and `tables` are for messages."""
+    """A reopenable connection. Raises `ConfigError` for an invalid URL. `setting` and `tables` are used in errors."""
 
     error: type[Exception] = psycopg.Error
     """What `open` and `execute` raise."""
@@ -49,7 +49,7 @@ class Connection:
             given.get(name, "" if "service" in given else os.environ.get(variable, ""))
             for name, variable in _VARIABLES.items()
         )
-        if wrong := [each for each in port.split(",") if each.isdecimal() and int(each) not in _PORTS]:
+        if wrong := [item for item in port.split(",") if item.isdecimal() and int(item) not in _PORTS]:
             raise ConfigError(setting, f"has the port {wrong[0]}; ports go from 1 to 65535, and PostgreSQL's is 5432")
         self.where = f"postgresql://{host}{':' if port else ''}{port}/{database}"
         self.has_several_hosts = "," in host
@@ -74,14 +74,14 @@ class Connection:
 
     @property
     def is_open(self) -> bool:
-        """Whether it was opened and not closed. It may be broken all the same."""
+        """Whether it was opened and not closed. It may still be broken."""
         return self._open is not None
 
     def open(self) -> None:
         """Connect. Raises `ConfigError` if the schema that the URL names is not the one that statements would use."""
         self._open = psycopg.connect(autocommit=True, prepare_threshold=None, **self._options)
         self.survey = None
-        # A start that is cancelled never gets what its thread has opened, and so cannot close it.
+        # A cancelled startup never receives the connection that its thread opened, so it cannot close it.
         self._dropped = weakref.finalize(self, _close_own, self._open, os.getpid())
         self._dropped.atexit = False  # a thread may still use it then
         self._role = _quoted(self._open.info.user)
@@ -137,18 +137,18 @@ class Connection:
             connection.close()
 
     def explain(self, error: Exception) -> tuple[str, bool, bool]:
-        """An error's text without the password, whether the error may pass, and whether a start should wait for that."""
+        """Return an error's redacted text, whether it may be transient, and whether startup should wait it out."""
         text, password = str(error), self._options.get("password")
         if isinstance(error, psycopg.errors.InsufficientPrivilege | psycopg.errors.InvalidSchemaName):
             prefix = f"{own_schema.NAME}." if self.survey and self.survey.uses_own else ""
             tables = ", ".join(prefix + table for table in self._tables)
             grant = f"have their owner run GRANT SELECT, INSERT, UPDATE, DELETE ON {tables} TO {self._role}"
             text = f"{error.diag.message_primary}: {error.diag.message_hint or grant}"
-        may_pass = isinstance(error, psycopg.OperationalError | psycopg.errors.ReadOnlySqlTransaction)
-        may_pass &= not isinstance(error, psycopg.errors.ProgramLimitExceeded)
-        # An error of a connection has no code. One in another language is waited for, and logged.
-        is_away = may_pass and _WRONG_SETTING.search(text) is None
-        return " ".join((text.replace(password, "***") if password else text).split()), may_pass, is_away
+        is_transient = isinstance(error, psycopg.OperationalError | psycopg.errors.ReadOnlySqlTransaction)
+        is_transient &= not isinstance(error, psycopg.errors.ProgramLimitExceeded)
+        # Connection errors have no SQLSTATE, so match their text. Localized messages are treated as outages.
+        is_outage = is_transient and _WRONG_SETTING.search(text) is None
+        return " ".join((text.replace(password, "***") if password else text).split()), is_transient, is_outage
 
 
 def _close_own(connection: psycopg.Connection[Any], owner: int) -> None:
@@ -157,7 +157,7 @@ def _close_own(connection: psycopg.Connection[Any], owner: int) -> None:
 
 
 def _options_of(text: str, setting: str) -> dict[str, Any]:
-    """The errors of libpq would quote the text, and so its password."""
+    """Parse connection options. libpq's own errors are not passed on, because they would quote the password."""
     is_url = text.startswith("postgresql://")
     try:
         options: dict[str, Any] | None = conninfo_to_dict(text)
@@ -168,14 +168,14 @@ def _options_of(text: str, setting: str) -> dict[str, Any]:
                 setting, f"has the option {unknown[1]}, which libpq does not know: leave it out"
             ) from None
     # With a plain @ or / in the password, a piece of it is taken for the host, the port or the database.
-    host, port, database = ((options or {}).get(each, "") for each in _VARIABLES)
+    host, port, database = ((options or {}).get(name, "") for name in _VARIABLES)
     if options is None or (is_url and "@" in host + database) or port.strip("0123456789,"):
         raise ConfigError(
             setting,
-            "is no postgresql://user:password@host:port/database with options that libpq knows; "
+            "must have the form postgresql://user:password@host:port/database with options that libpq knows; "
             "in a password, write @ as %40, / as %2F and % as %25"
             if is_url
-            else "is no list such as host=db dbname=team with keywords that libpq knows; write a value with blanks as 'a b'",
+            else "must be a list of libpq keywords such as host=db dbname=team; quote a value with spaces as 'a b'",
         )
     return options
 

@@ -1,8 +1,8 @@
-"""Says whether a database is the one in which its cluster last ran, with all commits (P12, P14). Pure.
+"""Decides whether a database is the one its cluster last ran in, with no commits lost (P12, P14). No I/O.
 
-A dump or a standby is the cluster at one moment, as after a crash, so the cluster's own rows cannot tell. Two things
-can. The *mark* is a row that says on which server and in which table it was written. A *witness* is a process that has
-outlived the change, and knows how far the leader's beat had come. The first matching row of this table applies.
+A dump or a standby looks like the cluster after a crash, so the cluster's own rows cannot reveal a loss. Two things
+can. The *mark* is a row that records the server and table it was written in. A *witness* is a process that outlived the
+change and remembers the leader's *beat*, a counter of lease renewals. The first matching row of this table applies.
 
 =================================================================  ===================  ==============
 what is found                                                      without a witness    with one
@@ -32,7 +32,7 @@ from protocol.limits import MARK_KEPT_MAX, ROLL_CALL_NS
 
 
 class Site(msgspec.Struct, frozen=True):
-    """Where a table is. No restart but for `started`, no vacuum and no new name changes it."""
+    """The physical identity of a table. Vacuum and renames do not change it; a restart changes only `started`."""
 
     system: int | None
     """None, like `timeline`, if the server does not offer the ``pg_control_*`` functions."""
@@ -50,11 +50,11 @@ class Mark(msgspec.Struct, frozen=True):
 
     site: Site
     addresses: tuple[str, ...]
-    """Under which workers have reached it."""
+    """The addresses at which workers have reached the database."""
     recovered: int = 0
-    """Rises with each recovery, also above those that were lost."""
+    """Increases with each recovery, and also exceeds the values of lost recoveries."""
     ends: tuple[tuple[int, int], ...] = ()
-    """For earlier servers: `Site.started`, and the last of its beats that came through. So a late witness can still compare."""
+    """For each former server: its `Site.started` and last surviving beat, so that a late witness can still compare."""
     older: bool = False
     """Commits may be lost, and the cluster has not been recovered yet."""
     dry_run: bool = False
@@ -76,7 +76,7 @@ class Seen(NamedTuple):
 
 
 class Reading(NamedTuple):
-    """What the database says now."""
+    """The current state of the database."""
 
     mark: Mark
     site: Site
@@ -84,7 +84,7 @@ class Reading(NamedTuple):
     address: str
     synchronous: bool = False
     reloaded: bool = False
-    """Something else than Cleancut has written the mark's row."""
+    """The mark's row was written by something other than Cleancut."""
     from_backup: bool = False
     """The server's log ended as that of a base backup does."""
     clock: int = 0
@@ -92,20 +92,20 @@ class Reading(NamedTuple):
 
     @property
     def seen(self) -> Seen:
-        """What its reader is a witness of."""
+        """What a witness remembers of this reading."""
         return Seen(self.mark.recovered, self.site.started, self.beat, self.synchronous)
 
     @property
     def has_branched(self) -> bool:
-        """Whether the server of the mark may have gone on without this one."""
-        then, now = self.mark.site, self.site
-        if _differ(now.timeline, then.timeline) or _differ(now.branch, then.branch):
+        """Whether this server's history may have diverged from that of the server in the mark."""
+        recorded, current = self.mark.site, self.site
+        if _differ(current.timeline, recorded.timeline) or _differ(current.branch, recorded.branch):
             return True
-        return self.from_backup and now.started != then.started
+        return self.from_backup and current.started != recorded.started
 
 
 class Verdict(Enum):
-    """What a database is."""
+    """The classification of a database."""
 
     SAME = "same"
     """Nothing is lost."""
@@ -114,20 +114,24 @@ class Verdict(Enum):
     PENDING = "pending"
     """It has taken the place of the original. A roll call decides whether it has all commits."""
     COPIED = "copied"
-    """A person must say whether the original lives on."""
+    """A copy. An operator must state whether the original is still in use."""
     UNSURE = "unsure"
-    """A witness or a person must say what it is."""
+    """Possibly a copy. A witness or an operator must decide."""
     RECOVERED = "recovered"
-    """The database is in order, but this process remembers what it has lost."""
+    """The database was recovered, but this process still remembers the lost state."""
 
 
 def verdict(now: Reading, seen: Seen | None) -> Verdict:
-    """See the module. `seen` is None in a process that has just come."""
-    mark, then, here = now.mark, now.mark.site, now.site
-    if now.reloaded or _differ(here.system, then.system) or (here.database, here.table) != (then.database, then.table):
+    """Apply the module's decision table. `seen` is None in a newly started process."""
+    mark, recorded, current = now.mark, now.mark.site, now.site
+    if (
+        now.reloaded
+        or _differ(current.system, recorded.system)
+        or (current.database, current.table) != (recorded.database, recorded.table)
+    ):
         return Verdict.COPIED
     if seen is None:
-        if here.started != then.started and now.address not in mark.addresses:
+        if current.started != recorded.started and now.address not in mark.addresses:
             return Verdict.UNSURE
     elif seen.recovered < mark.recovered:
         return Verdict.RECOVERED
@@ -142,7 +146,7 @@ def verdict(now: Reading, seen: Seen | None) -> Verdict:
 
 
 def marked(now: Reading, *, older: bool) -> Mark:
-    """The mark that says that the cluster lives here. No beat is written on a new server before it."""
+    """Return the mark that records this server as the cluster's. It must be written before any beat there."""
     mark = now.mark
     site = now.site
     ends = mark.ends
@@ -172,7 +176,7 @@ def roll_call_answered(now: Reading, member: str, *, found_commits: bool) -> Mar
 
 
 def roll_call_waited(now: Reading) -> Mark:
-    """The mark as a process leaves it that has no answer to give."""
+    """Return the next mark for a process with no answer to give: it restarts or times out the roll call."""
     if now.site.started != now.mark.site.started:
         # Members could not answer while the server was restarting.
         return roll_call_opened(now, now.mark.awaited)

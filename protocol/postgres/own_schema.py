@@ -1,4 +1,4 @@
-"""Decides which schema has Cleancut's tables when the URL names none. Pure.
+"""Decides which schema has Cleancut's tables when the URL names none. No I/O.
 
 Migration tools drop unknown tables from ``public``, and REST gateways expose it, so a new cluster gets the schema
 ``cleancut``. A ``search_path`` that leads anywhere but ``public`` counts as the user's choice, because that is how
@@ -54,7 +54,7 @@ class Survey(NamedTuple):
 
     @property
     def is_final(self) -> bool:
-        """False while another process may still found a cluster in either schema."""
+        """False while another process may still create a cluster in either schema."""
         return self.current_schema != "public" or self.tables_in_path or self.tables_in_own
 
     @property

@@ -1,4 +1,4 @@
-"""A few connections that threads share. It does not wait for a server that is away: its callers know how long they can."""
+"""A small thread-safe connection pool. It does not wait out server outages; callers apply their own deadlines."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ IN_RECOVERY: Final = "SELECT pg_is_in_recovery()"
 
 
 class Pool:
-    """Connects when it is used. All methods block, and raise `StoreError`, which has no password.
+    """Connects lazily. All methods block and raise `StoreError`, with the password redacted.
 
     Args:
-        url: In any spelling.
+        url: The database, in any supported notation.
         setting: Where the URL comes from, for messages.
         tables: Those that the role needs, for messages.
-        size: The most connections.
-        reads_only: A standby will do.
+        size: Maximum number of connections.
+        reads_only: Allow connecting to a standby.
 
     Raises:
         ConfigError: The URL is wrong, or psycopg is not installed.
@@ -49,16 +49,16 @@ class Pool:
         size: int = 1,
         reads_only: bool = False,
     ) -> None:
-        made = [connection_to(url, setting=setting, tables=tables) for _ in range(size)]
-        self.where = made[0].where
+        connections = [connection_to(url, setting=setting, tables=tables) for _ in range(size)]
+        self.where = connections[0].where
         self._reads_only, self._closed = reads_only, False
-        self._idle = deque((each, 0.0) for each in made)
-        """With the time of the last use. The one that was used last comes last."""
+        self._idle = deque((connection, 0.0) for connection in connections)
+        """Idle connections with their last use time, most recently used last."""
         self._free = threading.Condition()
         weakref.finalize(self, _close_idle, self._idle, self._free, os.getpid())
 
     def run(self, statement: str, /, **values: object) -> list[tuple[Any, ...]]:
-        """The rows of a statement that may run twice."""
+        """Run an idempotent statement and return its rows. It is retried once if the connection was stale."""
         with self._borrowed() as connection:
             return self._repeating(connection, statement, values)
 
@@ -75,7 +75,7 @@ class Pool:
             return connection.survey
 
     def close(self) -> None:
-        """Disconnect for good. It does not wait for statements that are under way."""
+        """Close the pool permanently, without waiting for running statements."""
         self._closed = True
         _close_idle(self._idle, self._free, os.getpid())
 
@@ -100,19 +100,19 @@ class Pool:
             for spare, used in self._idle:
                 if time.monotonic() - used > SPARE_CONNECTION_SECONDS:
                     spare.close()
-        is_sound = False
+        succeeded = False
         try:
             if self._closed:
                 raise StoreError("open", self.where, "the connection is closed")
             yield connection
-            is_sound = True
+            succeeded = True
         except connection.error as error:
-            reason, _, is_away = connection.explain(error)
-            name = _ERRNO_NAMES.get(getattr(error, "sqlstate", ""), SERVER_AWAY if is_away else None)
+            reason, _, is_outage = connection.explain(error)
+            name = _ERRNO_NAMES.get(getattr(error, "sqlstate", ""), SERVER_AWAY if is_outage else None)
             raise StoreError("open", self.where, reason, errno_name=name, definite=False) from None
         finally:
             with self._free:
-                if self._closed or not is_sound:
+                if self._closed or not succeeded:
                     connection.close()
                 self._idle.append((connection, time.monotonic()))
                 self._free.notify()
@@ -126,9 +126,9 @@ def _close_idle(idle: deque[tuple[Connection, float]], lock: threading.Condition
 
 
 def connection_to(url: str, *, setting: str, tables: Sequence[str]) -> Connection:
-    """A connection that is not open yet. psycopg is imported here, so that the simulator runs all the rest without it."""
+    """Create an unopened connection. psycopg is imported lazily, so that the simulator runs without it."""
     try:
         from protocol.postgres.connection import Connection
     except ImportError as error:
-        raise ConfigError(setting, f"PostgreSQL needs psycopg ({error}): pip install 'cleancut[postgres]'") from None
+        raise ConfigError(setting, f"PostgreSQL needs psycopg ({error}): pip install 'psycopg[binary]'") from None
     return Connection(url, setting=setting, tables=tables)

@@ -5,8 +5,8 @@ For a commit of the log, planning would be nearly a third of the server's work, 
 A pooler in transaction mode keeps no session settings. There the schema is set in a pipeline with the statement, as one
 transaction and one round trip. psycopg's own pipeline sends its end separately, so a frozen host could hold locks.
 
-A crash leaves the same as with any statement. Preparing changes no row, and each run is one transaction, whose rows are returned
-only once the server has said that it has committed.
+Crash behaviour is the same as for any statement. Preparing changes no rows, and each run is one transaction whose rows
+are returned only after the server confirms the commit.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from psycopg.pq.abc import PGresult
 
 NOT_KEPT: Final = (errors.InvalidSqlStatementName, errors.DuplicatePreparedStatement)
-"""A pooler has changed the server's connection. Nothing has run."""
+"""Errors that mean a pooler switched the server connection. The statement did not run."""
 _PLACEHOLDER: Final = re.compile(r"%\((\w+)\)[sb]")
 _BOOLEAN, _BYTEA, _BIGINT, _TEXT = 16, 17, 20, 25
 
@@ -38,9 +38,9 @@ class Prepared:
     """One statement on one connection. It raises what a cursor would.
 
     Args:
-        connection: An open one, which commits each statement.
+        connection: An open connection in autocommit mode.
         statement: With placeholders such as ``%(name)s``.
-        values: Of the types that all later ones have: bool, int, str or bytes.
+        values: Sample parameters that fix the types for all runs: bool, int, str or bytes.
         schema: The ``search_path`` for each run; "": that of the session.
     """
 
@@ -54,7 +54,7 @@ class Prepared:
         self._dumps = list(zip(names, dumps, strict=True))
         self._formats = [Format.BINARY] * len(names)
         self._loader = Transformer(connection)
-        # Behind a pooler, other processes' statements are on the same connection. A name must never stand for another one.
+        # Behind a pooler, processes share server connections. Naming by content hash prevents collisions.
         self._name = f"cleancut_{hashlib.sha256(repr((text, types)).encode()).hexdigest()[:32]}".encode()
         _exchange(connection, partial(connection.pgconn.send_prepare, self._name, text, types), schema)
 
@@ -94,7 +94,7 @@ def run_in_schema(
 def _numbered(statement: str) -> tuple[bytes, list[str]]:
     """The statement with libpq's placeholders, and their names in order."""
     names = list(dict.fromkeys(_PLACEHOLDER.findall(statement)))
-    text = _PLACEHOLDER.sub(lambda found: f"${names.index(found[1]) + 1}", statement)
+    text = _PLACEHOLDER.sub(lambda match: f"${names.index(match[1]) + 1}", statement)
     return text.replace("%%", "%").encode(), names
 
 

@@ -3,7 +3,8 @@
 The logs and the table store commit on their own connections and threads. They report each commit here under the
 database's URL, and the worker's coordinator collects the reports to answer a roll call (see `continuity`).
 
-A standby has a prefix of all commits, so a later beat of the leader proves that a commit has survived.
+A standby has a prefix of all commits, so a later *beat* (the leader's lease renewal counter) proves that a commit has
+survived.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ SELECT count(*) FROM unnest(%(keys)s::text[]) AS own (name)
 WHERE NOT EXISTS (SELECT FROM cleancut_objects WHERE cluster = %(cluster)s AND key = own.name)"""
 
 _GENERATIONS: Final = 3
-"""The first two new beats that a process reads after a log's commit may have been written before it, but not the third."""
+"""The first two new beats read after a log commit may have been written before it; the third cannot have been."""
 
 _collectors: Final[dict[Receipts, str]] = {}
 """The URL for which each one collects."""

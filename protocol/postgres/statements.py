@@ -1,4 +1,4 @@
-"""SQL that all users of a database share. Pure."""
+"""SQL that all users of a database share. No I/O."""
 
 from __future__ import annotations
 
@@ -9,7 +9,8 @@ from typing import Final
 UNSAFE: Final = """CASE
   WHEN current_setting('fsync') = 'off' AND coalesce(current_setting('neon.timeline_id', true), '') = '' THEN 'fsync'
   WHEN current_setting('synchronous_commit') = 'off' THEN 'synchronous_commit' ELSE '' END"""
-"""The setting with which the server would lose commits. At Neon a commit waits for Neon's own storage, and the disk is only a cache."""
+"""Yields the setting that would lose commits, if any. On Neon, commits go to its own storage, so fsync is irrelevant.
+"""
 ASYNC_REPLICAS: Final = """
 SELECT FROM pg_stat_replication
 WHERE pid NOT IN (SELECT active_pid FROM pg_replication_slots WHERE active AND slot_type = 'logical')
@@ -33,22 +34,24 @@ def making(last_table: str, definitions: str) -> str:
 
     Many may run it at once. It revokes what default privileges have granted to other roles on the new tables.
     """
-    # The catalog is read as a table, because its cache does not learn what others have made while this waited for the lock.
-    is_there = f"EXISTS (SELECT FROM pg_tables WHERE schemaname = current_schema() AND tablename = '{last_table}')"
+    # Query the catalog table: the catalog cache misses tables that others created while this waited for the lock.
+    exists = f"EXISTS (SELECT FROM pg_tables WHERE schemaname = current_schema() AND tablename = '{last_table}')"
     return f"""
 DO $schema$ DECLARE existing oid[]; granted record; BEGIN
 IF current_schema() IS NULL THEN
   RAISE invalid_schema_name USING MESSAGE = format('its search_path, %s, has no schema that exists and that it may use',
-    current_setting('search_path')), HINT = format('run CREATE SCHEMA ... AUTHORIZATION %I, or GRANT USAGE, CREATE ON SCHEMA ... TO %I',
+    current_setting('search_path')), \
+HINT = format('run CREATE SCHEMA ... AUTHORIZATION %I, or GRANT USAGE, CREATE ON SCHEMA ... TO %I',
     current_user, current_user);
-ELSIF {is_there} THEN
+ELSIF {exists} THEN
   RETURN;
 ELSIF NOT has_schema_privilege(current_schema(), 'CREATE') THEN
   RAISE insufficient_privilege USING MESSAGE = 'it may not make its tables',
-    HINT = format('run GRANT CREATE ON SCHEMA %I TO %I, or give it a schema of its own', current_schema(), current_user);
+    HINT = format('run GRANT CREATE ON SCHEMA %I TO %I, or give it a schema of its own', \
+current_schema(), current_user);
 END IF;
 PERFORM {SETUP_LOCK};
-IF {is_there} THEN RETURN; END IF;
+IF {exists} THEN RETURN; END IF;
 existing := ARRAY(SELECT oid FROM pg_class WHERE {_OUR_RELATIONS});
 {definitions.strip().removesuffix(";")};
 FOR granted IN
@@ -61,6 +64,6 @@ END $schema$""".replace("%", "%%")
 
 
 def loses_commits(setting: str) -> str:
-    """What to say if `UNSAFE` names a setting."""
+    """Return the error message for a setting reported by `UNSAFE`."""
     where = "in its settings" if setting == "fsync" else "there, or for this role with ALTER ROLE ... SET"
     return f"the server runs with {setting}=off, so a crash would lose what was acknowledged: set {setting}=on {where}"

@@ -1,4 +1,9 @@
-"""Reads and writes the mark of a database, and acts on the verdict of `protocol.postgres.continuity`. All of it blocks."""
+"""Detects that the database was copied, restored or failed over. All functions block.
+
+The *mark* is a row that records which server and table the cluster lives in. A *witness* is a process that remembers
+the last *beat* (lease renewal counter) it read. After a failover, workers confirm their last commits in a *roll call*.
+`protocol.postgres.continuity` has the rules; this module does the I/O.
+"""
 
 from __future__ import annotations
 
@@ -22,11 +27,12 @@ if TYPE_CHECKING:
 
 TABLE: Final = """
 CREATE TABLE cleancut_mark (
-  one boolean UNIQUE DEFAULT true CHECK (one), mark text NOT NULL, written text NOT NULL DEFAULT pg_current_xact_id()::xid
+  one boolean UNIQUE DEFAULT true CHECK (one), mark text NOT NULL, \
+written text NOT NULL DEFAULT pg_current_xact_id()::xid
 );
 ALTER TABLE cleancut_mark REPLICA IDENTITY FULL;"""
-"""``written`` equals the row's ``xmin`` unless a restore has loaded the row. Vacuum and freezing keep that. pg_repack would not, but it
-passes over a table without a primary key."""
+"""``written`` equals the row's ``xmin`` unless a restore has loaded the row. Vacuum and freezing keep that. pg_repack
+would not, but it skips a table without a primary key."""
 _DATABASE: Final = "(SELECT oid::bigint FROM pg_database WHERE datname = current_database())"
 _STARTED: Final = "(extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint"
 _SYNCHRONOUS: Final = (
@@ -35,12 +41,15 @@ _SYNCHRONOUS: Final = (
 STAMP: Final = (
     f"(SELECT min(concat_ws(' ', tableoid, xmin, {_DATABASE}, {_STARTED}, {_SYNCHRONOUS})) FROM cleancut_mark)"
 )
-"""Changes whenever a verdict could, and is cheap. Each statement on the ledger has it, since a pooler hides a new server."""
+"""A cheap value that changes whenever the verdict could. Every ledger statement includes it, since poolers hide
+failovers.
+"""
 _CONTROL: Final = "pg_control_system(), pg_control_checkpoint(), pg_control_recovery(), pg_control_init()"
 _FROM_BACKUP: Final = """checkpoint_lsn = redo_lsn AND mod(redo_lsn - '0/0', bytes_per_wal_segment) = 40
   AND coalesce((SELECT stats_reset >= pg_postmaster_start_time() FROM pg_stat_archiver), false)"""
-"""A base backup that is simply started recovers as after a crash, which resets the statistics, and keeps its timeline. But its log
-ends with a full segment, so the recovery's checkpoint comes right after the next one's header. The next checkpoint hides that."""
+"""A base backup that is simply started recovers as after a crash, which resets the statistics, and keeps its timeline.
+But its log ends with a full segment, so the recovery's checkpoint comes right after the next one's header. The next
+checkpoint hides that."""
 # Until its first checkpoint, a promoted server has its timeline only in the second of these places.
 _WITH_CONTROL: Final = f"""(
   SELECT system_identifier, greatest(timeline_id, min_recovery_end_timeline), {_FROM_BACKUP} FROM {_CONTROL})"""
@@ -59,17 +68,17 @@ MARK: Final = (
 _WAYS_OUT: Final = (
     "If it takes the place of the original, stop all workers and run `cleancut recover --database URL`. "
     "If it has every commit, as after pg_upgrade, add --lossless. "
-    "If the original lives on, add --copy: it then does no steps and delivers no outputs"
+    "If the original is still in use, add --copy: it then does no steps and delivers no outputs"
 )
 
 
 def encode(mark: Mark) -> str:
-    """As the row has it."""
+    """Encode a mark for its row."""
     return msgspec.json.encode(mark).decode()
 
 
 def first_mark(pool: Pool) -> str:
-    """That of a new cluster."""
+    """Return the encoded mark of a new cluster."""
     return encode(Mark(Site(*_read_site(pool, SITE)[0]), (pool.where,)))
 
 
@@ -92,18 +101,18 @@ class Member(NamedTuple):
 
 
 class Read(NamedTuple):
-    """What a database has said."""
+    """The result of reading the mark."""
 
     now: Reading
     unchanged: dict[str, str]
-    """The values with which `MARK` counts only if that is still so."""
+    """Parameters that make `MARK` a compare-and-swap against this reading."""
 
 
 class Witness:
     """What one process has seen of its database.
 
     Args:
-        pool: Leads to the database.
+        pool: The database's connection pool.
         members: Reads from the ledger who must answer a roll call. Without it, the witness writes nothing.
         member: The worker in this process, if there is one.
 
@@ -129,14 +138,12 @@ class Witness:
         try:
             mark = msgspec.json.decode(text, type=Mark)
         except msgspec.MsgspecError as error:
-            raise StoreError(
-                "get", self._pool.where, f"cleancut_mark is damaged ({error}): put a backup back"
-            ) from None
+            raise StoreError("get", self._pool.where, f"cleancut_mark is damaged ({error}): restore a backup") from None
         now = Reading(mark, Site(*site), beat, self._pool.where, synchronous, reloaded, from_backup, clock)
         return Read(now, {"stamp": stamp, "old": text})
 
     def follows(self, stamp: str, beat: int) -> bool:
-        """Whether a statement has found the database as it was left, or further. If not, `check` is due."""
+        """Whether a statement saw the same database at the same or a later beat. If not, call `check`."""
         if self._seen is None or stamp != self.stamp or beat < self._seen.beat:
             return False
         if self._member is not None and beat > self._seen.beat:
@@ -145,7 +152,7 @@ class Witness:
         return True
 
     def check(self, *, allow_pending: bool = False) -> Read:
-        """Find out what the database is, and record in the mark what others cannot know.
+        """Classify the database, and record this process's evidence in the mark.
 
         Raises:
             ConfigError: It is a copy, or was restored from a dump.
@@ -154,32 +161,32 @@ class Witness:
         """
         while True:
             now, unchanged = self.read()
-            found = continuity.verdict(now, self._seen)
-            mark = self._next_mark(now, found)
+            verdict = continuity.verdict(now, self._seen)
+            mark = self._next_mark(now, verdict)
             if mark == now.mark:
                 break
             self._pool.run(MARK, mark=encode(mark), **unchanged)
-        if found is Verdict.SAME:
+        if verdict is Verdict.SAME:
             # A reader is no witness of a server that the mark does not name yet.
             self._seen, self.stamp = now.seen._replace(started=now.mark.site.started), unchanged["stamp"]
-        elif found is Verdict.PENDING:
+        elif verdict is Verdict.PENDING:
             if not allow_pending:
                 raise StoreError("open", now.address, _pending(now), errno_name=SERVER_AWAY)
         elif self._seen is not None:
-            copied = f". {_WAYS_OUT}" if found is Verdict.COPIED else ""
-            lost = "was put back or has failed over, and may lack commits that this process has seen"
+            copied = f". {_WAYS_OUT}" if verdict is Verdict.COPIED else ""
+            lost = "was restored or has failed over, and may lack commits that this process has seen"
             raise FencedError(f"{now.address} {lost}{copied}")
-        elif found is Verdict.COPIED:
-            raise ConfigError("database", f"{now.address} was put back from a dump, or is a copy. {_WAYS_OUT}")
-        elif found is Verdict.UNSURE:
+        elif verdict is Verdict.COPIED:
+            raise ConfigError("database", f"{now.address} was restored from a dump, or is a copy. {_WAYS_OUT}")
+        elif verdict is Verdict.UNSURE:
             raise StoreError("open", now.address, f"{_doubt(now)}. {_WAYS_OUT}", errno_name=SERVER_AWAY)
         return Read(now, unchanged)
 
-    def _next_mark(self, now: Reading, found: Verdict) -> Mark:
-        if self._members is None or found not in {Verdict.SAME, Verdict.OLDER, Verdict.PENDING}:
+    def _next_mark(self, now: Reading, verdict: Verdict) -> Mark:
+        if self._members is None or verdict not in {Verdict.SAME, Verdict.OLDER, Verdict.PENDING}:
             return now.mark
-        if found is not Verdict.PENDING:
-            return continuity.marked(now, older=found is Verdict.OLDER)
+        if verdict is not Verdict.PENDING:
+            return continuity.marked(now, older=verdict is Verdict.OLDER)
         if now.has_branched:
             return continuity.roll_call_opened(now, self._members())
         member = self._member

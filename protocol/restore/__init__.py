@@ -1,1 +1,1 @@
-"""Going back to an epoch: the plan of a restore, new names and hosts of agents, forks, and which incarnations follow from which."""
+"""Restoring an epoch: restore plans, agent renames and moves, forks, and the ancestry of incarnations."""

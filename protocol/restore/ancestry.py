@@ -1,11 +1,11 @@
-"""Which earlier incarnations still count, so that a participant that was away can tell what is left of its work. Pure.
+"""The ancestry of an incarnation, which tells a returning participant how much of its work survived. No I/O.
 
-A rollback begins an incarnation from an epoch. Of the incarnation in which that epoch was taken, only what lies before its cut still
-counts. That incarnation began from an epoch, too, and so on back to the start: a line of incarnations, each up to one epoch. Everything
-else was undone. If a participant comes back and its membership was undone, no epoch has the input that it acknowledged then: only its own
-log does.
+A rollback starts an incarnation from an epoch. Of the incarnation that took that epoch, only the work before the cut
+survives. That incarnation also started from an epoch, and so on back to the start. Everything outside this lineage was
+undone. If a returning participant's membership was undone, the input it acknowledged then is in no epoch, only in its
+own log.
 
-A rollback may give agents other names (`protocol.restore.renames`), and two agents may even exchange theirs. So a name is only clear
+A rollback may rename agents (`protocol.restore.renames`), or even swap two names. A name is therefore unambiguous only
 together with its incarnation.
 """
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class Named(msgspec.Struct, frozen=True, array_like=True):
-    """What agents are called in one incarnation."""
+    """The agent renames with which an incarnation started."""
 
     incarnation: int
     base: int
@@ -32,13 +32,14 @@ class Named(msgspec.Struct, frozen=True, array_like=True):
 
 
 class LeftOut(msgspec.Struct, frozen=True, array_like=True):
-    """Input that a restore has left out. It stays so in all later incarnations, whichever epoch they begin from."""
+    """Input excluded by a restore. It stays excluded in all later incarnations, whichever epoch they start from."""
 
     incarnation: int
-    """The one that the restore began."""
+    """The incarnation that the restore started."""
     epoch: int
     named: tuple[str, ...] = ()
-    """Digests of tokens (`protocol.restore.leaving_out.short`). Empty: all that was taken between the epoch and the restore."""
+    """Digests of idempotency keys (`protocol.restore.leaving_out.short`). Empty: all input between epoch and restore.
+    """
 
 
 class Ancestry(msgspec.Struct, frozen=True, kw_only=True):
@@ -46,7 +47,7 @@ class Ancestry(msgspec.Struct, frozen=True, kw_only=True):
 
     incarnation: int
     through: tuple[tuple[int, int], ...] = ()
-    """Earlier incarnations that still count, newest first, each with the epoch up to whose cut it does."""
+    """Ancestor incarnations, newest first, each with the epoch up to which its work survives."""
     known_from: int = 1
     """Nothing is known of incarnations before this one."""
     named: tuple[Named, ...] = ()
@@ -54,7 +55,7 @@ class Ancestry(msgspec.Struct, frozen=True, kw_only=True):
     identity: str = ""
     """The cluster's identity; "": a build without identities began it."""
     replies_unknown: bool = False
-    """It goes back behind a `cleancut recover`. So no coordinator knows which of the calls that come again were answered."""
+    """The rollback goes back past a `cleancut recover`, so no coordinator knows which replayed calls were answered."""
     left_out: tuple[LeftOut, ...] = ()
     last_restore: int = 0
     """The newest incarnation that an operator's restore has begun, as opposed to crash recovery; 0 if none is known."""
@@ -63,12 +64,12 @@ class Ancestry(msgspec.Struct, frozen=True, kw_only=True):
         """Whether rollbacks have undone a membership as a whole; False also if that is not known.
 
         Args:
-            incarnation: In which it began.
+            incarnation: The incarnation in which the membership started.
             epoch: Newest epoch that had been started by then. Later ones have the member.
         """
         if not self.known_from <= incarnation < self.incarnation:
             return False
-        return next((until for each, until in self.through if each == incarnation), 0) <= epoch
+        return next((until for ancestor, until in self.through if ancestor == incarnation), 0) <= epoch
 
     def links(self) -> dict[int, tuple[int, int]]:
         """`through` in the form in which the history keeps it (`protocol.history.records.Links`)."""
@@ -79,33 +80,33 @@ class Ancestry(msgspec.Struct, frozen=True, kw_only=True):
         return links
 
     def first_name(self, agent: str) -> str:
-        """The name that an agent had when it began for the first time. The positions of its steps and messages are derived from it.
+        """Return an agent's original name, from which its step and message positions derive.
 
         Args:
             agent: Its name now.
         """
-        begun = {each.incarnation: each for each in self.named}
-        for each in _line(self.incarnation, begun):
-            agent = _name_before(begun, each, agent)
+        begun = {entry.incarnation: entry for entry in self.named}
+        for ancestor in _line(self.incarnation, begun):
+            agent = _name_before(begun, ancestor, agent)
         return agent
 
     def called(self, agent: str, incarnation: int) -> str:
-        """The name in this incarnation of an agent from another one; the same name if nothing else is known.
+        """Translate an agent's name from another incarnation to this one. Unchanged if no rename is known.
 
         Args:
-            agent: Its name there.
-            incarnation: The other one.
+            agent: Its name in the other incarnation.
+            incarnation: The other incarnation.
         """
-        begun = {each.incarnation: each for each in self.named}
-        here = _line(self.incarnation, begun)
-        back = _line(incarnation, begun)
-        shared = next((each for each in back if each in here), None)
+        begun = {entry.incarnation: entry for entry in self.named}
+        own_lineage = _line(self.incarnation, begun)
+        other_lineage = _line(incarnation, begun)
+        shared = next((ancestor for ancestor in other_lineage if ancestor in own_lineage), None)
         if shared is None:
             return agent
-        for each in back[: back.index(shared)]:
-            agent = _name_before(begun, each, agent)
-        for each in reversed(here[: here.index(shared)]):
-            agent = dict(_renames(begun, each)).get(agent, agent)
+        for ancestor in other_lineage[: other_lineage.index(shared)]:
+            agent = _name_before(begun, ancestor, agent)
+        for ancestor in reversed(own_lineage[: own_lineage.index(shared)]):
+            agent = dict(_renames(begun, ancestor)).get(agent, agent)
         return agent
 
 
@@ -120,13 +121,13 @@ def identity_of(ancestry: Ancestry | None, name: str) -> ClusterIdentity:
 
 
 def _line(incarnation: int, begun: Mapping[int, Named]) -> list[int]:
-    """An incarnation, the one that it began from, and so on. It ends with 0, the start, if the ledger remembers that far."""
-    found = [incarnation]
-    while (each := begun.get(found[-1])) is not None:
-        found.append(each.base)
-    if found[-1] == 1:
-        found.append(0)
-    return found
+    """Return an incarnation and its ancestors, ending with 0 (the start) if the ledger remembers that far."""
+    lineage = [incarnation]
+    while (entry := begun.get(lineage[-1])) is not None:
+        lineage.append(entry.base)
+    if lineage[-1] == 1:
+        lineage.append(0)
+    return lineage
 
 
 def _name_before(begun: Mapping[int, Named], incarnation: int, agent: str) -> str:
@@ -134,5 +135,5 @@ def _name_before(begun: Mapping[int, Named], incarnation: int, agent: str) -> st
 
 
 def _renames(begun: Mapping[int, Named], incarnation: int) -> tuple[tuple[str, str], ...]:
-    each = begun.get(incarnation)
-    return () if each is None else each.renames
+    entry = begun.get(incarnation)
+    return () if entry is None else entry.renames

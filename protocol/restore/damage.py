@@ -1,4 +1,4 @@
-"""Finds damage in agents' chunks without loading the agents, and an older epoch that is free of it. All functions block."""
+"""Finds corrupt chunks without loading their agents, and an older epoch that is unaffected. All functions block."""
 
 from __future__ import annotations
 
@@ -27,9 +27,9 @@ if TYPE_CHECKING:
     from protocol.restore.ancestry import Ancestry
 
 _PACKS_MIN: Final = 4
-"""So many are read however slow the store is."""
+"""Minimum number of packs checked, however slow the store is."""
 _PACKS_AT_ONCE: Final = 8
-"""Each is in memory as a whole."""
+"""Packs checked in parallel. Each is held in memory."""
 _WAY_BACK: Final = re.compile(r"epoch (\d{1,19}) is the newest without it")
 
 
@@ -39,22 +39,22 @@ class Damage(NamedTuple):
     agents: dict[str, str]
     """Agent -> a pack in which a chunk of it cannot be read."""
     unread: int = 0
-    """Packs for which there was no time."""
+    """Number of packs left unchecked when time ran out."""
 
     def __str__(self) -> str:
         agent, more = min(self.agents), f" and {len(self.agents) - 1} more agents" * (len(self.agents) > 1)
         return f"the state of {agent}{more} is damaged or missing in {pack_key(self.agents[agent])}"
 
     def error(self, older: int) -> ObjectCorrupt:
-        """The error that refuses an epoch. `way_back` reads it."""
+        """Return the error that rejects the epoch. `way_back` parses its text, so keep the two in sync."""
         agent, way = min(self.agents), f"epoch {older} is the newest without it; " if older else ""
         return ObjectCorrupt("get", pack_key(self.agents[agent]), f"damaged or missing; {way}it has state of {agent}")
 
 
 def way_back(failure: str) -> int | None:
-    """The older epoch that the failure of a restore names."""
-    found = _WAY_BACK.search(failure.partition("it has state of")[0])
-    return int(found[1]) if found else None
+    """Extract the suggested fallback epoch from a restore failure message."""
+    match = _WAY_BACK.search(failure.partition("it has state of")[0])
+    return int(match[1]) if match else None
 
 
 def find_damage(
@@ -66,13 +66,15 @@ def find_damage(
     filed: Iterable[AgentSnapshot] = (),
     filed_packs: Iterable[str] = (),
 ) -> Damage:
-    """Check the packs of agents against their digests. Those that these local snapshots have got last come first.
+    """Check the agents' packs against their digests, starting with the newest packs of these local snapshots.
 
-    `filed` are further agents, with packs among `filed_packs`. They are looked at only if a pack is damaged.
+    `filed` are the agents in sleeper files, and `filed_packs` their packs. They are decoded only if a pack is corrupt.
     """
     unread = dict.fromkeys(chain((ref.pack for agent in agents for ref in agent_refs(agent)), filed_packs))
     count, suspects = len(unread), set[str]()
-    newest = chain.from_iterable(zip_longest(*(_packs_in(store, each) for each in snapshots if count > _PACKS_MIN)))
+    newest = chain.from_iterable(
+        zip_longest(*(_packs_in(store, snapshot) for snapshot in snapshots if count > _PACKS_MIN))
+    )
     group: list[str] = []
     for pack in chain(newest, list(unread)):
         if pack in unread:
@@ -81,7 +83,7 @@ def find_damage(
         if unread and distant(store) and len(group) < _PACKS_AT_ONCE:
             continue
         whole = side_by_side(store, partial(_is_whole, store), group)
-        suspects.update(each for each, is_whole in zip(group, whole, strict=True) if not is_whole)
+        suspects.update(name for name, is_whole in zip(group, whole, strict=True) if not is_whole)
         group.clear()
         if not unread or (count - len(unread) >= _PACKS_MIN and not has_time()):
             break
@@ -89,7 +91,7 @@ def find_damage(
 
 
 def epoch_without(store: ObjectStore, damage: Damage, epoch: int | None, ancestry: Ancestry | None = None) -> int:
-    """The newest epoch before this one (None: the last) that is worth going back to; 0: there is none.
+    """Return the newest recent epoch before `epoch` (None: the latest) without the corrupt packs, or 0.
 
     Without `ancestry` only epochs of the same incarnation count.
     """
@@ -98,14 +100,16 @@ def epoch_without(store: ObjectStore, damage: Damage, epoch: int | None, ancestr
         if epoch is not None and number > epoch:
             continue
         try:
-            each = read_outline(store, number)
+            candidate = read_outline(store, number)
         except (ObjectCorrupt, ObjectMissing):
             continue
-        newest = recent[0] if recent else each
-        if newest.started_at - each.started_at > SLEEPERS_FALLBACK_NS_MAX:
+        newest = recent[0] if recent else candidate
+        if newest.started_at - candidate.started_at > SLEEPERS_FALLBACK_NS_MAX:
             break
-        if each.incarnation == newest.incarnation or (ancestry and not ancestry.undone(each.incarnation, number - 1)):
-            recent.append(each)
+        if candidate.incarnation == newest.incarnation or (
+            ancestry and not ancestry.undone(candidate.incarnation, number - 1)
+        ):
+            recent.append(candidate)
     packs = set(damage.agents.values())
 
     def is_free(outline: Manifest) -> bool:
@@ -114,13 +118,13 @@ def epoch_without(store: ObjectStore, damage: Damage, epoch: int | None, ancestr
         except (ObjectCorrupt, ObjectMissing):
             return False
 
-    # All epochs since the one that wrote a pack name it.
-    at = bisect_left(recent, x=True, lo=1, key=is_free)
-    return recent[at].epoch if at < len(recent) else 0
+    # Every epoch since the one that wrote a pack references it, so binary search applies.
+    index = bisect_left(recent, x=True, lo=1, key=is_free)
+    return recent[index].epoch if index < len(recent) else 0
 
 
 def check_epoch(store: ObjectStore, reader: EpochReader, has_time: Callable[[], bool]) -> Damage:
-    """Check all agents of an epoch. Returns the damage that a restore would put up with.
+    """Check all agents of an epoch. Returns the damage that a restore would tolerate.
 
     Raises:
         ObjectCorrupt: A restore would fail.
@@ -135,18 +139,18 @@ def check_epoch(store: ObjectStore, reader: EpochReader, has_time: Callable[[], 
         shards = Shards.union(member.shards for member in members if member.shards)
         older = epoch_without(store, damage, reader.manifest.epoch)
         if older or any(
-            each.id in damage.agents
-            for each in agents
-            if each.id not in shards or (each.mailbox_count and not each.waits)
+            agent.id in damage.agents
+            for agent in agents
+            if agent.id not in shards or (agent.mailbox_count and not agent.waits)
         ):
             raise damage.error(older)
     return damage
 
 
 def _packs_in(store: ObjectStore, snapshot: str) -> Iterator[str]:
-    for each in read_objects(store, snapshot):
-        if each.data.startswith(layers.MAGIC):
-            yield from layers.packs_in(each.data, each.key)
+    for layer in read_objects(store, snapshot):
+        if layer.data.startswith(layers.MAGIC):
+            yield from layers.packs_in(layer.data, layer.key)
 
 
 def _is_whole(store: ObjectStore, pack: str) -> bool:
@@ -154,14 +158,14 @@ def _is_whole(store: ObjectStore, pack: str) -> bool:
         data = store.get(pack_key(pack), size_max=2 * PACK_BYTES_MAX)
     except (ObjectCorrupt, ObjectMissing):
         return False
-    if whole := is_pack(data, pack):
+    if intact := is_pack(data, pack):
         remember_index(store, pack, data)
-    return whole
+    return intact
 
 
 def _hit(store: ObjectStore, agents: Iterable[AgentSnapshot], suspects: set[str]) -> dict[str, str]:
-    """Damage may lie in chunks that nobody needs any more."""
-    reader, found, lost = ChunkReader(store), {}, set()
+    """Map each affected agent to a corrupt pack. Corruption in unreferenced chunks is ignored."""
+    reader, affected, lost = ChunkReader(store), {}, set()
     for pack in sorted(suspects):
         try:
             reader.pack(pack)
@@ -171,9 +175,9 @@ def _hit(store: ObjectStore, agents: Iterable[AgentSnapshot], suspects: set[str]
         for ref in agent_refs(agent):
             try:
                 if ref.pack in lost:
-                    found[agent.id] = ref.pack
+                    affected[agent.id] = ref.pack
                 elif ref.pack in suspects:
                     reader.read(ref)
             except (ObjectCorrupt, ObjectMissing):
-                found[agent.id] = ref.pack
-    return found
+                affected[agent.id] = ref.pack
+    return affected

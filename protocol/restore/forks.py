@@ -1,16 +1,16 @@
-"""A fork: an epoch of one cluster as the beginning of another, which has its own name, secret and incarnations.
+"""Forks: new clusters, with their own name, secret and incarnations, that start from another cluster's epoch.
 
-The new cluster's folder in a store gets, in this order: ``format.json``, the packs (the same bytes under the same digests), the
-local snapshots (they name the cluster, so they are written anew), the manifest, signed with the new cluster's secret, and last
-``fork.json``, which says what it is a fork of. The original is only read. Doing it again with the same arguments writes nothing
-and says the same; a fork that was interrupted goes on.
+The fork's store is written in this order: ``format.json``, the packs (unchanged), the local snapshots (rewritten, since
+they contain the cluster name), the manifest (signed with the new secret), and finally ``fork.json``, which records the
+origin. The original is only read. Forking is idempotent, so an interrupted fork can be resumed.
 
-``fork.json`` keeps a fork harmless. While it says `dry_run`, participants that use this store do no steps and write to no sink, and
-coordinators raise no fences of sinks, which belong to the original.
+``fork.json`` keeps a fork harmless. While it says `dry_run`, participants that use this store do no steps and write to
+no sink, and coordinators raise no fences of sinks, which belong to the original.
 
-A fork does not take along the original's input logs and effect ledgers. Input that is in a log and not in the epoch stays with the
-original. The epoch has the results of steps whose turns were running. A fork has an identity of its own, so its ids and tokens differ
-from the original's. It knows the original's identity, to find results of steps that the original has done.
+A fork does not copy the original's input logs and effect ledgers. Input that is in a log and not in the epoch stays
+with the original. The epoch has the results of steps whose turns were running. A fork has an identity of its own, so
+its ids and tokens differ from the original's. It knows the original's identity, to find results of steps that the
+original has done.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ class Fork(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ForkReport(NamedTuple):
-    """What was done."""
+    """The result of `make_fork`."""
 
     fork: Fork
     copied: int
@@ -89,14 +89,14 @@ class ForkReport(NamedTuple):
     present: int
     """Objects that were there already, with the right bytes."""
     bytes: int
-    """That were written."""
+    """Total bytes written."""
 
 
 def read_fork(store: ObjectStore, keys: ClusterKeys) -> Fork | None:
-    """The fork that the cluster in this store is; None: it is none. Blocks.
+    """Read ``fork.json``. Returns None if the cluster is not a fork. Blocks.
 
     Raises:
-        ObjectCorrupt: ``fork.json`` is damaged. Nobody may then take the cluster for one that does steps.
+        ObjectCorrupt: ``fork.json`` is corrupt. The caller must not assume that steps are allowed.
         StoreError: The store failed.
     """
     try:
@@ -106,11 +106,13 @@ def read_fork(store: ObjectStore, keys: ClusterKeys) -> Fork | None:
     try:
         fork = msgspec.json.decode(data, type=Fork)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, ValueError) as error:
-        raise ObjectCorrupt("get", FORK_KEY, f"not what it must be: {printable(error)}") from None
+        raise ObjectCorrupt("get", FORK_KEY, f"invalid content: {printable(error)}") from None
     if fork.format != FORK_FORMAT:
         raise ObjectCorrupt("get", FORK_KEY, f"has format {fork.format}; this build reads {FORK_FORMAT}")
     if not keys.verify_manifest(signed_bytes(fork), fork.signature):
-        raise ObjectCorrupt("get", FORK_KEY, "its signature is wrong: it was changed, or is of another secret")
+        raise ObjectCorrupt(
+            "get", FORK_KEY, "its signature is wrong: it was changed, or was signed with another secret"
+        )
     return fork
 
 
@@ -132,12 +134,13 @@ def make_fork(
 
     Args:
         source: Store of the original; only read.
-        epoch: Committed.
+        epoch: A committed epoch of the original.
         source_keys: To check its signature; None: it is not checked.
-        target: Store of the fork, with its ``format.json``. It holds nothing else yet, or an earlier attempt at this fork.
+        target: Store of the fork, with its ``format.json``. It holds nothing else yet, or an earlier attempt at this
+            fork.
         cluster: Name of the fork.
-        keys: Of the fork.
-        identity: Of the fork: its store's.
+        keys: The fork's keys.
+        identity: The fork's identity, taken from its store.
         dry_run: As in `Fork`.
         do_repeatable: As in `Fork`.
         imported: The source is a file, so the name may stay. Without `dry_run`, the original has ended with this epoch.
@@ -156,7 +159,7 @@ def make_fork(
     if manifest.epoch != epoch:
         raise ObjectCorrupt("get", key, f"it is the manifest of epoch {manifest.epoch}")
     if source_keys is not None and not verify_signature(data, manifest, source_keys):
-        raise ObjectCorrupt("get", key, "its signature is wrong: it was changed, or is of another secret")
+        raise ObjectCorrupt("get", key, "its signature is wrong: it was changed, or was signed with another secret")
     if manifest.cluster == cluster and not imported:
         raise ConfigError("--cluster", f"{cluster} is the original's own name; a fork needs another one")
     _demand_empty(target, epoch)
@@ -209,26 +212,29 @@ def make_fork(
 
 
 def _understood(store: ObjectStore, named: str) -> LocalSnapshot:
-    """A local snapshot that loses nothing if this build writes it again."""
+    """Read a local snapshot, and check that this build can rewrite it without losing unknown fields."""
     objects = list(read_objects(store, named))
     snapshot, (key, data, _) = snapshot_of(objects), objects[0]
-    layered = snapshot.format == LAYERED
-    if whole_records(snapshot) != records_of(objects) if layered else encode_local_snapshot(snapshot) != data:
+    if snapshot.format == LAYERED:
+        is_lossy = whole_records(snapshot) != records_of(objects)
+    else:
+        is_lossy = encode_local_snapshot(snapshot) != data
+    if is_lossy:
         raise UnsupportedVersion(f"{key} has parts that this build does not know; fork it with the newer build")
     return snapshot
 
 
 def _with_turns_awake(store: ObjectStore, snapshot: LocalSnapshot) -> LocalSnapshot:
-    """A fork asks its questions under tokens of its own, so each sleeping turn has to run once."""
-    turns = [each for each in with_sleepers(snapshot, ChunkReader(store)).agents if each.waits is not None]
+    """Wake all suspended turns. A fork has different question ids, so each turn must run once to ask again."""
+    turns = [agent for agent in with_sleepers(snapshot, ChunkReader(store)).agents if agent.waits is not None]
     if not turns:
         return snapshot
-    agents = {each.id: msgspec.structs.replace(each, waits=None) for each in (*snapshot.agents, *turns)}
+    agents = {agent.id: msgspec.structs.replace(agent, waits=None) for agent in (*snapshot.agents, *turns)}
     return msgspec.structs.replace(snapshot, agents=tuple(agents[agent] for agent in sorted(agents)))
 
 
 def _without_ledger(snapshot: LocalSnapshot) -> LocalSnapshot:
-    """The original has ended, so only a turn that was running may have steps in its effect ledger that the epoch lacks."""
+    """Detach the ended original's effect ledger. Only running turns can have steps there that the epoch lacks."""
     agents = tuple(
         msgspec.structs.replace(agent, ledgers=tuple(sorted({*agent.ledgers, _ORIGINAL_LEDGER})))
         if agent.running and snapshot.ledger != _NO_LEDGER
@@ -262,14 +268,14 @@ class _Tally:
 
 
 def _demand_empty(target: ObjectStore, epoch: int) -> None:
-    """Refuse a store in which a cluster has already begun to work: it cannot get another beginning."""
+    """Reject a target store that already contains other epochs."""
     from protocol.offline.verify import committed_epochs
 
     others = [number for number in committed_epochs(target) if number != epoch]
     if others:
         raise ConfigError(
             "--store",
-            f"{target.url} holds epoch {others[0]} already: a fork begins in an empty one; name another cluster",
+            f"{target.url} holds epoch {others[0]} already: a fork needs an empty store; name another cluster",
         )
 
 

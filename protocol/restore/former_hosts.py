@@ -1,8 +1,8 @@
-"""Hosts on which agents ran after an epoch. The effect ledgers of these hosts may have steps that the epoch knows nothing of. Pure.
+"""Tracks where agents ran after an epoch. Those hosts' effect ledgers may have steps that the epoch lacks. No I/O.
 
-An epoch says who hosted an agent at its cut. An agent may have moved later, and a rollback may go back behind that move. Then only the
-coordinators know where it was. They remember the hosts of agents that have moved, and the newest incarnation in which an agent ran on
-each.
+An epoch records each agent's host at the cut. If an agent moves later and a rollback undoes the move, only the
+coordinators know where it ran. For agents that have moved, they keep *stays*: each host, with the newest incarnation in
+which the agent ran there.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ def note_stays(
         stays: Changed in place.
         before: Agent -> host in that incarnation.
         after: The same in the next one.
-        renames: (name in the epoch, name from now on). The agent may have had either name in the incarnation that ends, so each
-            name counts for both.
+        renames: (name in the epoch, name from now on). The agent may have had either name in the incarnation that ends,
+            so each name counts for both.
         incarnation: The one that ends.
     """
     names = dict(renames)
@@ -56,9 +56,9 @@ def elsewhere(stays: Stays, agents: Iterable[str], host: str, since: int) -> dic
         host: This host; it is not among the answers.
         since: Incarnation of the epoch; 0 for the start.
     """
-    found: dict[str, list[str]] = {}
+    by_host: dict[str, list[str]] = {}
     for agent in agents:
         for name, last in stays.get(agent, {}).items():
             if last > since and name != host:
-                found.setdefault(name, []).append(agent)
-    return {name: tuple(sorted(found[name])) for name in sorted(found)}
+                by_host.setdefault(name, []).append(agent)
+    return {name: tuple(sorted(by_host[name])) for name in sorted(by_host)}

@@ -25,13 +25,13 @@ class LastProgram(msgspec.Struct, frozen=True, kw_only=True):
     here: dict[str, str]
     """Agent -> participant."""
     hosts: tuple[str, ...] = ()
-    """Kinds whose agents begin on demand."""
+    """The kinds of on-demand agents that it hosts."""
     history: dict[str, bool] = {}
     """Kind -> whether it has a history. Kinds that redact theirs are missing, since only their code can do that."""
 
 
 def read_last_program(folder: Path) -> LastProgram | None:
-    """None: there is no description that can be read. The next start writes one."""
+    """Read the description. Returns None if it is missing or unreadable; the next start rewrites it."""
     try:
         return msgspec.json.decode(read_large(folder / COORDINATOR_NAME / PROGRAM_NAME), type=LastProgram)
     except (OSError, msgspec.MsgspecError, UnicodeError, RecursionError):

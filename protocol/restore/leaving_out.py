@@ -1,4 +1,7 @@
-"""Which input an operator wants a restore to leave out, and what the preview says of it. Pure."""
+"""The operator's selection of inputs to exclude from a restore, and its preview. No I/O.
+
+A restore normally redelivers the inputs accepted after its epoch. Here, a token is an input's idempotency key.
+"""
 
 from __future__ import annotations
 
@@ -24,12 +27,12 @@ _OVERTAKEN: Final = (
 
 
 def short(token: str) -> str:
-    """What the ledger keeps of a token, which may be long."""
+    """Return the short digest that the ledger stores instead of a possibly long token."""
     return blake3(token.encode(errors="replace")).hexdigest(8)
 
 
 class Choice(NamedTuple):
-    """What is to be left out. For an input without a token, the id of its message stands in `tokens`."""
+    """The inputs to exclude. An input without a token is identified in `tokens` by its message id."""
 
     tokens: tuple[str, ...] = ()
     everything: bool = False
@@ -39,10 +42,10 @@ class Choice(NamedTuple):
 
     @classmethod
     def of(cls, body: Mapping[str, object]) -> Choice:
-        """From the body of a request. Raises `LimitExceeded`."""
+        """Parse a request body. Raises `LimitExceeded`."""
         tokens, everything = body.get("leave_out", []), bool(body.get("leave_out_all"))
-        if not isinstance(tokens, list) or not all(isinstance(each, str) and each for each in tokens):
-            raise LimitExceeded("the inputs to leave out are a list of their tokens, and no token is empty")
+        if not isinstance(tokens, list) or not all(isinstance(token, str) and token for token in tokens):
+            raise LimitExceeded("the inputs to leave out must be a list of their tokens, and no token may be empty")
         if tokens and everything:
             raise LimitExceeded("leave out either all later input, or some by its tokens")
         if len(named := tuple(dict.fromkeys(tokens))) > LEAVE_OUT_TOKENS_MAX:
@@ -54,7 +57,9 @@ class Choice(NamedTuple):
 
     def body(self) -> dict[str, object]:
         """The reverse of `of`."""
-        return {"leave_out_all": True} if self.everything else {"leave_out": [*self.tokens]} if self.tokens else {}
+        if self.everything:
+            return {"leave_out_all": True}
+        return {"leave_out": [*self.tokens]} if self.tokens else {}
 
     @property
     def named(self) -> tuple[str, ...] | None:
@@ -66,22 +71,22 @@ class Choice(NamedTuple):
         return () if self.named is None else (LeftOut(incarnation, epoch, self.named),)
 
     def preview(self, plan: RestorePlan, logs: Mapping[str, LaterInputs | str]) -> RestorePlan:
-        """The plan with the later input of all participants. A text says why a participant's log was not read."""
-        read = [each for each in logs.values() if isinstance(each, LaterInputs)]
-        listed = {each.token: each for log in read for each in log.listed}
+        """Add all participants' later inputs to the plan. A string in `logs` explains why that log was not read."""
+        read = [log for log in logs.values() if isinstance(log, LaterInputs)]
+        listed = {item.token: item for log in read for item in log.listed}
         absent = tuple(token for token in self.tokens if token not in listed)
         notes = [f"the input of {name} is not listed: {why}" for name, why in logs.items() if isinstance(why, str)]
         if notes and absent:
             notes.append(f"not found, and left out if such a log has them: {', '.join(map(ascii, absent))}")
-        first = sorted(listed.values(), key=lambda each: each.token not in self.tokens)[:LEAVE_OUT_TOKENS_MAX]
+        first = sorted(listed.values(), key=lambda item: item.token not in self.tokens)[:LEAVE_OUT_TOKENS_MAX]
         inputs = LaterInputs(
-            count=sum(each.count for each in read),
-            left_out=sum(each.left_out for each in read),
+            count=sum(log.count for log in read),
+            left_out=sum(log.left_out for log in read),
             listed=tuple(first),
             unknown=() if notes else absent,
         )
-        again = sorted(name for name, log in logs.items() if isinstance(log, str) or log.count > log.left_out)
-        if not self.everything and (len(again) > 1 or notes):
-            shown = ", ".join(again[:3]) + " and others" * (len(again) > 3)
+        redelivering = sorted(name for name, log in logs.items() if isinstance(log, str) or log.count > log.left_out)
+        if not self.everything and (len(redelivering) > 1 or notes):
+            shown = ", ".join(redelivering[:3]) + " and others" * (len(redelivering) > 3)
             notes.insert(0, f"the later input of {shown} keeps its order only within each participant. {_OVERTAKEN}")
         return replace(plan, inputs=inputs, notes=(*plan.notes, *notes))

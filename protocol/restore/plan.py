@@ -1,17 +1,17 @@
-"""What a restore of an epoch would do with the code and the participants of today: a plan, before anything is touched. Pure.
+"""Previews a restore against the current code and participants, without changing anything. No I/O.
 
 Each agent of the epoch, and each that is here without being in it, gets one line:
 
 ============  ==========================================================================================================
-``matched``   its state fits the code as it is
+``matched``   its state is compatible with the current code
 ``migrated``  its state is of an older version, and migrations lead to today's
-``missing``   it is here and not in the epoch: it begins anew
-``unclaimed`` it is in the epoch, and nobody here takes it: refused, unless the operator gives it up
-``refused``   its state does not fit the code: a downgrade, a missing migration, or a field of another form
+``missing``   it is here and not in the epoch: it starts with fresh state
+``unclaimed`` it is in the epoch, and no participant can host it: refused, unless the operator drops it
+``refused``   its state is incompatible: a downgrade, a missing migration, or a field of another form
 ============  ==========================================================================================================
 
-The plan also names messages in the epoch that no code here handles any more: they would become dead letters. And it lists outputs and
-steps of after the epoch. They stay in the world, and work that is done again does not repeat them.
+The plan also lists messages in the epoch that no current handler accepts, which would become dead letters, and the
+outputs and steps since the epoch. Their external effects remain, and replayed work does not repeat them.
 
 ``cleancut epoch restore N --check`` and the API use it. Coordinators know an agent's code only as `AgentCode`.
 """
@@ -48,7 +48,7 @@ class AgentCode(msgspec.Struct, frozen=True, kw_only=True):
     kind: str
     state_version: int = 1
     renamed_from: tuple[str, ...] = ()
-    """Kinds that it had before, and takes as well."""
+    """Former kind names that the class also accepts."""
     migrations: tuple[int, ...] | None = ()
     """Versions from which it has a migration to the next one; None: not known here."""
     fields: tuple[tuple[str, str, str], ...] | None = None
@@ -56,7 +56,7 @@ class AgentCode(msgspec.Struct, frozen=True, kw_only=True):
     messages: tuple[tuple[str, int], ...] | None = None
     """Registered name and version of each that it handles; None: not known here."""
     python: str = ""
-    """That runs it (`protocol.values.pickles`); "": not known here."""
+    """The Python version that runs it (`protocol.values.pickles`); empty if unknown."""
 
 
 class SavedAgent(msgspec.Struct, frozen=True, kw_only=True):
@@ -64,10 +64,10 @@ class SavedAgent(msgspec.Struct, frozen=True, kw_only=True):
 
     id: str
     participant: str
-    """Where it was."""
+    """Its host in the epoch."""
     state_version: int = 1
     fields: tuple[tuple[str, str, str], ...] | None = None
-    """As in `AgentCode`, of those that were set; None: not read."""
+    """As in `AgentCode`, for the fields that were set; None if not read."""
     messages: tuple[tuple[str, int, int], ...] = ()
     """Registered name, version and number of the messages that wait for it."""
     preserved: tuple[str, ...] = ()
@@ -96,7 +96,7 @@ class AgentFate(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Outside(msgspec.Struct, frozen=True, kw_only=True):
-    """An output or step that reached the world after the epoch."""
+    """An output or step that had an external effect after the epoch."""
 
     kind: Literal["output", "effect"]
     place: str
@@ -110,11 +110,11 @@ class LaterInput(msgspec.Struct, frozen=True, kw_only=True):
     """An input that came after the epoch."""
 
     token: str
-    """Without one, the id of its message."""
+    """Its idempotency key, or its message id if it has none."""
     agent: str
     """Its target."""
     type: str
-    """Of its message."""
+    """Its message type."""
     left_out: bool
     """This restore or an earlier one leaves it out. Otherwise it is handled again."""
 
@@ -123,13 +123,13 @@ class LaterInputs(msgspec.Struct, frozen=True, kw_only=True):
     """The input that came after the epoch."""
 
     count: int = 0
-    """All of it."""
+    """The total number of inputs."""
     left_out: int = 0
-    """So many of them are not handled again."""
+    """How many of them are not handled again."""
     listed: tuple[LaterInput, ...] = ()
     """At most 200: those that are named, then the oldest of each participant."""
     unknown: tuple[str, ...] = ()
-    """Tokens that are named, and that no such input has."""
+    """Requested tokens that match no such input."""
 
 
 class RestorePlan(msgspec.Struct, frozen=True, kw_only=True):
@@ -150,13 +150,13 @@ class RestorePlan(msgspec.Struct, frozen=True, kw_only=True):
     unread: dict[str, int] = {}
     """Kind -> sleeping agents that have no line, because only samples of them were read."""
     inputs: LaterInputs | None = None
-    """None: nobody was asked."""
+    """The inputs after the epoch; None if they were not queried."""
 
     def with_damage(self, damage: Damage) -> RestorePlan:
         """The plan with what a check of the epoch's packs has found."""
         notes = list(self.notes)
         if damage.agents:
-            notes.append(f"{damage}. Such an agent cannot wake; the others would go on")
+            notes.append(f"{damage}. Such an agent cannot wake; the others would continue")
         if damage.unread:
             notes.append(f"there was no time to read {damage.unread} older packs: `cleancut store check` reads all")
         return msgspec.structs.replace(self, notes=tuple(notes), damaged=tuple(sorted(damage.agents)[:LISTED_MAX]))
@@ -167,15 +167,15 @@ class RestorePlan(msgspec.Struct, frozen=True, kw_only=True):
 
     def problems(self, *, allow_unclaimed: bool = False) -> tuple[str, ...]:
         """Why this restore is refused, a sentence each; empty: it would go through."""
-        found = [f"{line.agent}: {line.reason}" for line in self.of("refused")]
+        problems = [f"{line.agent}: {line.reason}" for line in self.of("refused")]
         if not allow_unclaimed:
-            found += [f"{line.agent}: {line.reason}" for line in self.of("unclaimed")]
+            problems += [f"{line.agent}: {line.reason}" for line in self.of("unclaimed")]
         for token in () if self.inputs is None else self.inputs.unknown:
-            found.append(f"no input with the token {token!r:.300} came after it")
-        return tuple(found)
+            problems.append(f"no input with the token {token!r:.300} came after it")
+        return tuple(problems)
 
     def demand(self, *, allow_unclaimed: bool = False) -> None:
-        """Go on only if the restore would go through.
+        """Check that the restore would succeed.
 
         Raises:
             RecoveryError: Names the agents that stand in the way.
@@ -186,14 +186,14 @@ class RestorePlan(msgspec.Struct, frozen=True, kw_only=True):
             raise RecoveryError(f"epoch {self.epoch} cannot be restored: {'; '.join(problems[:5])}{more}")
 
     def document(self, *, allow_unclaimed: bool = False, brief: bool = False) -> dict[str, Any]:
-        """As JSON has it. `brief` lists only the first agents and problems, and no agent that simply comes back."""
-        most = 100 if brief else None
-        listed = tuple(each for each in self.agents if not brief or each.fate != "matched" or each.unhandled)
-        # What nobody takes is a whole kind, so a sample tells it for all.
+        """Return the plan as JSON. `brief` truncates the lists and omits agents that are restored unchanged."""
+        limit = 100 if brief else None
+        listed = tuple(line for line in self.agents if not brief or line.fate != "matched" or line.unhandled)
+        # Agents are unclaimed by whole kinds, so one sample decides for all of its kind.
         lost = {line.agent.partition("/")[0] for line in self.of("unclaimed")}
         unread = {kind: count for kind, count in self.unread.items() if kind not in lost}
-        built: dict[str, Any] = msgspec.to_builtins(msgspec.structs.replace(self, agents=listed[:most], unread=unread))
-        problems = list(self.problems(allow_unclaimed=allow_unclaimed))[:most]
+        built: dict[str, Any] = msgspec.to_builtins(msgspec.structs.replace(self, agents=listed[:limit], unread=unread))
+        problems = list(self.problems(allow_unclaimed=allow_unclaimed))[:limit]
         counts = {fate: len(self.of(fate)) for fate in ("matched", "migrated", "missing", "unclaimed", "refused")}
         counts["unclaimed"] += sum(self.unread.get(kind, 0) for kind in lost)
         return {**built, "counts": counts, "problems": problems, "ok": not problems}
@@ -216,14 +216,14 @@ def restore_plan(
     """Compare an epoch with the code and the participants of today.
 
     Args:
-        manifest: Of the epoch.
+        manifest: The epoch's manifest.
         saved: Its agents. One that is in the manifest and not among them counts as version 1.
         codes: The classes that are known.
-        here: Agent -> participant that declares it today. None: only classes are known. Then no agent is missing, and an agent
-            is claimed if its kind is known.
+        here: Agent -> participant that declares it today. None: only classes are known. Then no agent is missing, and
+            an agent is claimed if its kind is known.
         takes: Kinds that somebody takes from others.
-        hosts: Kinds whose agents somebody begins on demand.
-        unfit: Agents whose states the code cannot take, as it was found when they were decoded; why.
+        hosts: Kinds that some participant hosts on demand.
+        unfit: Agent -> why decoding showed its state to be incompatible with the code.
         undecodable: Agents with messages that it cannot decode; why.
         outputs_after: Epoch -> the outputs that reached their sinks and are no part of it.
         effects_after: Epoch -> the same for effects.
@@ -241,7 +241,7 @@ def restore_plan(
         for placed in member.agents:
             known.setdefault(placed, SavedAgent(id=placed, participant=member.participant))
     hosted = frozenset(hosts)
-    adopted, shards = hosted.union(takes), Shards.union(each.shards for each in manifest.members if each.shards)
+    adopted, shards = hosted.union(takes), Shards.union(member.shards for member in manifest.members if member.shards)
     lines = []
     for agent in known.values():
         kind = agent.id.partition("/")[0]
@@ -249,7 +249,7 @@ def restore_plan(
         line = _fate(agent, by_kind.get(kind)) if claimed else _unclaimed(agent, kind)
         if line.fate == "unclaimed" and agent.id in shards:
             line = msgspec.structs.replace(
-                line, reason=f"it has begun on demand, and nobody here names {kind} in hosts="
+                line, reason=f"it is an on-demand agent, and nobody here names {kind} in hosts="
             )
         if line.fate in {"matched", "migrated"} and agent.id in (unfit or {}):
             line = msgspec.structs.replace(line, fate="refused", reason=(unfit or {})[agent.id])
@@ -258,8 +258,8 @@ def restore_plan(
         lines.append(line)
     for name, participant in (here or {}).items():
         if name not in known:
-            found = by_kind.get(name.partition("/")[0])
-            version = found.state_version if found is not None else 0
+            agent_code = by_kind.get(name.partition("/")[0])
+            version = agent_code.state_version if agent_code is not None else 0
             lines.append(AgentFate(agent=name, fate="missing", participant=participant, version=version))
     outputs = None if outputs_after is None else outputs_after(manifest.epoch)
     effects = None if effects_after is None else effects_after(manifest.epoch)
@@ -321,19 +321,22 @@ def version_problem(saved: int, code: int, migrations: Iterable[int]) -> str:
     missing = [version for version in range(saved, code) if version not in known]
     if missing:
         shown = ", ".join(f"{version} to {version + 1}" for version in missing)
-        return f"the epoch holds its state in version {saved}, its class is of version {code}, and there is no migration from {shown}"
+        return (
+            f"the epoch holds its state in version {saved}, its class is of version {code}, "
+            f"and there is no migration from {shown}"
+        )
     return ""
 
 
 def _downgrade(saved: int, code: int) -> str:
     return (
-        f"the epoch holds its state in version {saved}, its class is of version {code}: code cannot go back where state has gone "
-        f"on; restore with the newer code"
+        f"the epoch holds its state in version {saved}, its class is of version {code}: "
+        "state cannot be downgraded; restore with the newer code"
     )
 
 
 def rename_problem(lost: Iterable[str], added: Iterable[str]) -> str:
-    """Why a class that both lacks saved fields and has new ones needs a migration; empty if it does only one of these."""
+    """Explain why a class that both removes and adds fields needs a migration; "" if it does not do both."""
     lost_names = ", ".join(sorted(set(lost) - {UNDO_FIELD}))
     added_names = ", ".join(sorted(set(added) - {UNDO_FIELD}))
     if not lost_names or not added_names:
@@ -345,21 +348,22 @@ def rename_problem(lost: Iterable[str], added: Iterable[str]) -> str:
 
 
 def _field_problem(agent: SavedAgent, code: AgentCode) -> str:
-    """Saved fields that the class seems to have renamed, or has in another form, although the state version is the same."""
+    """Describe a field that was apparently renamed or changed shape without a new state version; "" if none."""
     if agent.fields is None or code.fields is None:
         return ""
-    now = {name: (shape, serializer) for name, shape, serializer in code.fields}
-    for name, shape, serializer in (each for each in agent.fields if each[0] != UNDO_FIELD):
-        have = now.get(name)
-        if have is None:
+    declared = {name: (shape, serializer) for name, shape, serializer in code.fields}
+    for name, shape, serializer in (field for field in agent.fields if field[0] != UNDO_FIELD):
+        current = declared.get(name)
+        if current is None:
             continue
-        if have[0] != shape or (have[1] != serializer and {have[1], serializer} != {"msgpack", "json"}):
+        if current[0] != shape or (current[1] != serializer and {current[1], serializer} != {"msgpack", "json"}):
             return (
-                f"field {name} was saved as {shape} with {serializer}, its class says {have[0]} with {have[1]}; raise "
+                f"field {name} was saved as {shape} with {serializer}, "
+                f"its class says {current[0]} with {current[1]}; raise "
                 f"state_version, with a migration"
             )
     saved = {name for name, _, _ in agent.fields}
-    return rename_problem(saved.difference(now, agent.preserved), now.keys() - saved)
+    return rename_problem(saved.difference(declared, agent.preserved), declared.keys() - saved)
 
 
 def _unhandled(agent: SavedAgent, code: AgentCode) -> tuple[str, ...]:
@@ -377,11 +381,11 @@ def saved_agents(reader: EpochReader, *, messages: bool = True) -> list[SavedAge
     """What an epoch says of its agents, read from its store.
 
     Args:
-        reader: Of the epoch.
+        reader: The epoch's reader.
         messages: Look into mailboxes, timers and channels, too; they may be large.
 
     Raises:
-        StoreError: Of the reader.
+        StoreError: Reading the epoch failed.
     """
     waiting: dict[str, dict[tuple[str, int], int]] = {}
     if messages:
@@ -392,10 +396,10 @@ def saved_agents(reader: EpochReader, *, messages: bool = True) -> list[SavedAge
             if channel.messages:
                 for envelope in reader.channel(channel.source, channel.target):
                     _count(waiting, envelope.target, envelope.type, abs(envelope.version))
-    found = []
+    saved = []
     for agent in reader.agents():
         snapshot = reader.agent_snapshot(agent)
-        found.append(
+        saved.append(
             SavedAgent(
                 id=agent,
                 participant=reader.host_of(agent),
@@ -408,7 +412,7 @@ def saved_agents(reader: EpochReader, *, messages: bool = True) -> list[SavedAge
                 ),
             )
         )
-    return found
+    return saved
 
 
 def _count(waiting: dict[str, dict[tuple[str, int], int]], agent: str, name: str, version: int) -> None:

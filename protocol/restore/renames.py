@@ -1,11 +1,12 @@
-"""Agents that come back under other names: ``cleancut epoch restore N --map old/name=new/name``. Pure.
+"""Renaming agents in a restore: ``cleancut epoch restore N --map old/name=new/name``. No I/O.
 
-The agent that is *old* in the epoch is *new* from the next incarnation on. It keeps its state, mailbox, timers and outputs, and gets
-everything that was in flight to it. Messages in the epoch name it *new*, as target and as source, so that answers find it. Names that
-agents have in their state or code do not change: a message to *old* then goes to an agent that is not there.
+The agent that is *old* in the epoch is *new* from the next incarnation on. It keeps its state, mailbox, timers and
+outputs, and gets everything that was in flight to it. Messages in the epoch name it *new*, as target and as source, so
+that answers find it. Names that agents have in their state or code do not change: a message to *old* then goes to an
+agent that is not there.
 
-The positions of its steps and messages do not change either: they are still derived from *old* (`AgentSnapshot.was`). So work that is
-done again repeats no step.
+The positions of its steps and messages do not change either: they are still derived from *old* (`AgentSnapshot.was`).
+So work that is done again repeats no step.
 """
 
 from __future__ import annotations
@@ -25,11 +26,11 @@ if TYPE_CHECKING:
 def rename_problem(
     renames: Mapping[str, str], agents: Collection[str], hosted: Collection[str], on_demand: Container[str] = ()
 ) -> str:
-    """Why an epoch's agents cannot get these names; "": they can.
+    """Return why these renames are invalid, or "" if they are valid.
 
     Args:
         renames: Old -> new.
-        agents: Of the epoch.
+        agents: The agents in the epoch.
         hosted: Agents that participants declare or have today.
         on_demand: Agents that are placed by their shards.
     """
@@ -38,7 +39,7 @@ def rename_problem(
         if old == new:
             return f"{old} is to be mapped to itself"
         if old in on_demand or new in on_demand:
-            return f"{old} cannot become {new}: agents on demand keep their names, which say where they are"
+            return f"{old} cannot become {new}: agents on demand keep their names, which determine their shards"
         if old not in agents:
             return f"the epoch holds no agent {old} that could become {new}"
         if new in targets:
@@ -49,7 +50,8 @@ def rename_problem(
     for old, new in sorted(renames.items()):
         if old in hosted and old not in targets:
             return (
-                f"{old} cannot become {new} while a participant declares {old}: it would begin anew; stop declaring it, or map "
+                f"{old} cannot become {new} while a participant declares {old}: "
+                "it would start with fresh state; stop declaring it, or map "
                 "another agent to its name"
             )
     return ""

@@ -2,37 +2,41 @@
 
 One per participant and incarnation. Rules, each for every epoch by itself:
 
-* The start order or the epoch's first marker, whichever comes first, begins the epoch here: record the local state, put a
-  marker on *all* outgoing channels, and only then anything else. These are the first effects of the step.
+* The start command or the epoch's first marker, whichever comes first, begins the epoch here: record the local state,
+  put a marker on *all* outgoing channels, and only then anything else. These are the first effects of the step.
 * The channel of that first marker is closed and empty. Every other incoming channel is open: what arrives on it is
   recorded until its own marker. A *set* of open channels, never a count of markers.
 * The part is complete when the state is recorded and no channel is open; so a participant without incoming channels
   completes in the step that begins the epoch.
-* If a channel ends in order, its end counts as the marker for all epochs, open and later ones. A broken connection does not
-  count: the channel resumes, or the member is lost and the coordinator aborts the epoch.
-* If the driver says which outgoing channels are in use, the markers of the others are *deferred*: each leaves only ahead of the
-  next item of its channel. The leader's word closes such a channel. `protocol.snapshot.idle_channels` has the rules and their proof.
-* Duplicates, markers of ended epochs and repeated orders are only counted.
+* If a channel ends gracefully, its end counts as the marker for all epochs, open and later ones. A broken connection
+  does not count: the channel resumes, or the member is lost and the coordinator aborts the epoch.
+* If the driver says which outgoing channels are in use, the markers of the others are *deferred*: each leaves only
+  ahead of the next item of its channel. The leader's notification closes such a channel.
+  `protocol.snapshot.idle_channels` has the rules and their proof.
+* Duplicates, markers of ended epochs and repeated commands are only counted.
 
-Numbers. An item's number is its place in its channel's stream. A marker numbered ``n`` closes its channel at ``n - 1``. Recorded are
-exactly the items ``received + 1 .. closed_at``, of whatever kind. Markers of other epochs are among them, so that the range has no gaps
-and its bytes continue the stream's digest. A gap is a bug of the driver (`LocalProtocolError`), never a silent loss. A marker that
-comes again with its own number changes nothing. If a peer puts a marker twice, the second one is an ordinary item for other epochs.
+Numbers. An item's number is its place in its channel's stream. A marker numbered ``n`` closes its channel at ``n - 1``.
+Recorded are exactly the items ``received + 1 .. closed_at``, of whatever kind. Markers of other epochs are among them,
+so that the range has no gaps and its bytes continue the stream's digest. A gap is a bug of the driver
+(`LocalProtocolError`), never a silent loss. A marker that comes again with its own number changes nothing. If a peer
+puts a marker twice, the second one is an ordinary item for other epochs.
 
 The driver feeds each marker, end and (while `recording`) run of messages *before* it advances the channel past them, in
 the order of the stream, and carries out `RecordState` before it delivers anything else. What is recorded is still
 delivered: recording keeps a second reference to the same immutable bytes.
 
-Overlap. Epochs are independent: an item that arrives while two of them have its channel open is in both. When the bound on open epochs
-is reached, a newer epoch takes the place of the oldest open one. This is safe: a coordinator starts no epoch beyond its own bound, so
-one of the older ones has ended and the news of it is late. An epoch older than all open ones is refused.
+Overlap. Epochs are independent: an item that arrives while two of them have its channel open is in both. When the bound
+on open epochs is reached, a newer epoch takes the place of the oldest open one. This is safe: a coordinator starts no
+epoch beyond its own bound, so one of the older ones has ended and the news of it is late. An epoch older than all open
+ones is refused.
 
-Memory. Ended epochs are remembered by a low-water mark and a bounded table above it. Recorded bytes are bounded per epoch;
-past the bound the epoch is given up here and the memory is free at once.
+Memory. Ended epochs are remembered by a low-water mark and a bounded table above it. Recorded bytes are bounded per
+epoch; past the bound the epoch is given up here and the memory is free at once.
 
 Sources: Chandy & Lamport 1985, section 3, marker-sending and marker-receiving rules.
-Differences: epochs overlap, channels end, epochs are given up. Each epoch by itself still obeys both rules to the letter, and an epoch
-that one participant gives up never commits. So the paper's proof holds for each epoch that commits.
+Differences: epochs overlap, channels end, epochs are given up. Each epoch by itself still obeys both rules to the
+letter, and an epoch that one participant gives up never commits. So the paper's proof holds for each epoch that
+commits.
 """
 
 from __future__ import annotations
@@ -147,7 +151,8 @@ class SnapshotMachine:
             participant: Whose part this is: the target of all incoming and the source of all outgoing channels.
             max_concurrent_epochs: Bound on epochs that are open here at once.
             recording_bytes_max: Bound on the bytes that one epoch records here, over all its channels.
-            ended_through: Low-water mark at the start. After a restart it is all that a participant knows of earlier epochs.
+            ended_through: Low-water mark at the start. After a restart it is all that a participant knows of earlier
+                epochs.
         """
         if max_concurrent_epochs < 1 or recording_bytes_max < 0:
             raise LocalProtocolError("a snapshot machine needs room for an epoch")
@@ -157,12 +162,12 @@ class SnapshotMachine:
         self._incoming: tuple[ChannelId, ...] = ()
         self._outgoing: tuple[ChannelId, ...] = ()
         self._ended: dict[ChannelId, int] = {}
-        """Channels, both ways, that have ended in order -> number of the last item before the end."""
+        """Channels, both ways, that have ended gracefully -> number of the last item before the end."""
         self._parts: dict[Epoch, _Part] = {}
         """Open epochs, in the order in which they began here."""
         self._deferred: dict[ChannelId, None] = {}
-        """Channels whose next item must be the marker of `_deferred_epoch`. That holds also after the part here is complete or given
-        up, because the epoch may still commit."""
+        """Channels whose next item must be the marker of `_deferred_epoch`. That holds also after the part here is
+        complete or given up, because the epoch may still commit."""
         self._deferred_epoch = Epoch(0)
         self._past: dict[Epoch, str] = {}
         """Epochs above the low-water mark that are complete or have ended here."""
@@ -188,7 +193,7 @@ class SnapshotMachine:
         return self._deferred
 
     def is_new(self, epoch: Epoch) -> bool:
-        """Whether an order or a marker would begin this epoch."""
+        """Whether a start command or a marker would begin this epoch."""
         return epoch > self._ended_through and epoch not in self._parts and epoch not in self._past
 
     @property
@@ -374,7 +379,7 @@ class SnapshotMachine:
     ) -> tuple[list[Effect], tuple[ChannelId, ...]]:
         """Defer the markers of an epoch that begins. Returns what must precede its cut, and the channels to mark now.
 
-        A channel defers one marker at most, since two could not both be its next item. So the earlier one leaves, and the channel is in use.
+        A channel can defer only one marker. An earlier one is therefore sent now, and its channel counts as in use.
         """
         waited = tuple(self._deferred)
         earlier = self._send_deferred(None)
@@ -388,8 +393,8 @@ class SnapshotMachine:
 
     def _send_deferred(self, channel: ChannelId | None) -> list[Effect]:
         channels = tuple(self._deferred if channel is None else {channel} & self._deferred.keys())
-        for each in channels:
-            del self._deferred[each]
+        for marked in channels:
+            del self._deferred[marked]
         return [SendMarkers(epoch=self._deferred_epoch, channels=channels)] if channels else []
 
     def _channels_idle(self, event: ChannelsIdle) -> tuple[Effect, ...]:
@@ -397,11 +402,11 @@ class SnapshotMachine:
         if part is None:
             return ()
         effects: list[Effect] = [
-            _closed(part.epoch, each.channel, each.next - 1, each.items)
-            for each in part.open.values()
-            if each is not None and each.items and each.channel.source not in awaited
+            _closed(part.epoch, recording.channel, recording.next - 1, recording.items)
+            for recording in part.open.values()
+            if recording is not None and recording.items and recording.channel.source not in awaited
         ]
-        part.open = {channel: each for channel, each in part.open.items() if channel.source in awaited}
+        part.open = {channel: recording for channel, recording in part.open.items() if channel.source in awaited}
         return (*effects, *self._complete_if_closed(part))
 
     # --- one epoch's life -------------------------------------------------------------------------------------------
@@ -447,12 +452,12 @@ class SnapshotMachine:
 
     def _recordings(self, channel: ChannelId) -> list[_Recording]:
         """One for each epoch that has this channel open."""
-        found = []
+        recordings = []
         for part in self._parts.values():
             if channel in part.open:
                 recording = part.open[channel] = part.open[channel] or _Recording(part, channel)
-                found.append(recording)
-        return found
+                recordings.append(recording)
+        return recordings
 
     def _record(self, recordings: Sequence[_Recording], first: int, items: Sequence[bytes]) -> list[Effect]:
         """Append items, without copying them, to every epoch that has their channel open."""
@@ -508,7 +513,10 @@ class SnapshotMachine:
     # --- memory of the past -----------------------------------------------------------------------------------------
 
     def _remember(self, epoch: Epoch, state: str) -> list[Effect]:
-        """Remember that an epoch is complete or has ended. Beyond the bound, the low-water mark covers the oldest ones."""
+        """Remember that an epoch is complete or has ended.
+
+        Beyond the bound, the low-water mark covers the oldest ones.
+        """
         if epoch <= self._ended_through:
             return []
         self._past[epoch] = state
@@ -540,7 +548,8 @@ class SnapshotMachine:
         for recording in recordings:
             if recording.next not in (0, number) and not (repeats and number < recording.next):
                 raise LocalProtocolError(
-                    f"epoch {recording.part.epoch} records {recording.channel}: item {number} came, {recording.next} is next"
+                    f"epoch {recording.part.epoch} records {recording.channel}: item {number} came, "
+                    f"{recording.next} is next"
                 )
 
     def _check_channels(self, incoming: tuple[ChannelId, ...], outgoing: tuple[ChannelId, ...]) -> None:

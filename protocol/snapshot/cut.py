@@ -1,9 +1,9 @@
 """The cut, and the check that it is consistent (promise P1), from what the participants reported.
 
-For a channel with ``sent`` items before the sender's cut and ``received`` before the receiver's, the cut is consistent when
-``received <= sent``, and complete when exactly the items ``received + 1 .. sent`` are recorded, in order, bit for bit. The
-check goes channel by channel by numbers, and by the running digest of both ends, because sums are no proof: a message that
-is lost and one that is counted twice can cancel out.
+For a channel with ``sent`` items before the sender's cut and ``received`` before the receiver's, the cut is consistent
+when ``received <= sent``, and complete when exactly the items ``received + 1 .. sent`` are recorded, in order, bit for
+bit. The check goes channel by channel by numbers, and by the running digest of both ends, because sums are no proof: a
+message that is lost and one that is counted twice can cancel out.
 
 Kinds of violation; of several on one channel, the first of this order is named first:
 
@@ -19,8 +19,8 @@ order              the right items in a wrong order
 digest             the right numbers of other bytes
 =================  =================================================================================================
 
-A participant at which nothing has changed reports its snapshot of an earlier epoch again. If the two ends of a channel are of two epochs,
-only markers may have passed between them. The digests were compared in the earlier one.
+A participant at which nothing has changed reports its snapshot of an earlier epoch again. If the two ends of a channel
+are of two epochs, only markers may have passed between them. The digests were compared in the earlier one.
 
 Invariants: I1, I2, I7. Source: Chandy & Lamport 1985, section 2.
 """
@@ -65,7 +65,7 @@ class Violation:
     channel: ChannelId | None = None
     """None: a whole participant's report is wrong, or the channel has no name here."""
     participant: ParticipantId | None = None
-    """Whose report is wrong or missing; None: two reports do not fit each other."""
+    """Whose report is wrong or missing; None: two reports are inconsistent with each other."""
     sent: int | None = None
     received: int | None = None
     number: int | None = None
@@ -109,32 +109,35 @@ def check_recorded(
         return Violation(kind=kind, channel=channel, sent=sent, received=received, number=number, detail=detail)
 
     if sent is None or received is None or numbers is None:
-        missing = (
-            "its sender's count" if sent is None else "its receiver's count" if received is None else "its closing"
-        )
+        if sent is None:
+            missing = "its sender's count"
+        elif received is None:
+            missing = "its receiver's count"
+        else:
+            missing = "its closing"
         return (violation("incomplete", None, f"{missing} was not reported"),)
-    found: list[Violation] = []
+    problems: list[Violation] = []
     if received > sent:
-        found.append(violation("orphan", sent + 1, "received before the cut, sent after it"))
+        problems.append(violation("orphan", sent + 1, "received before the cut, sent after it"))
     after = [number for number in numbers if number > sent]
     if after:
-        found.append(violation("orphan-in-channel", after[0], "recorded as in flight, sent after the cut"))
+        problems.append(violation("orphan-in-channel", after[0], "recorded as in flight, sent after the cut"))
     before = [number for number in numbers if number <= received]
     if before:
-        found.append(violation("counted-twice", before[0], "recorded as in flight, though received before the cut"))
+        problems.append(violation("counted-twice", before[0], "recorded as in flight, though received before the cut"))
     firsts = list(dict.fromkeys(numbers))
     if len(firsts) < len(numbers):
         counts = Counter(numbers)
-        found.append(violation("duplicate", next(n for n in firsts if counts[n] > 1), "recorded twice"))
+        problems.append(violation("duplicate", next(n for n in firsts if counts[n] > 1), "recorded twice"))
     lost = received + 1
     for number in sorted(firsts):
         lost += number == lost
     if lost <= sent:
-        found.append(violation("lost", lost, "sent before the cut, neither received nor recorded"))
+        problems.append(violation("lost", lost, "sent before the cut, neither received nor recorded"))
     swapped = next((right for left, right in pairwise(firsts) if right < left), None)
     if swapped is not None:
-        found.append(violation("order", swapped, "recorded after a later item"))
-    return tuple(found)
+        problems.append(violation("order", swapped, "recorded after a later item"))
+    return tuple(problems)
 
 
 def check_channel(channel: ChannelId, outgoing: OutgoingCut | None, incoming: IncomingCut | None) -> Violation | None:
@@ -146,8 +149,8 @@ def check_channel(channel: ChannelId, outgoing: OutgoingCut | None, incoming: In
         incoming: From the target's report; None: the channel was never closed.
 
     Returns:
-        The first violation, or None. The numbers prove that no item is missing and none is too many. The digests prove that the
-        receiver has received and recorded the sender's bytes, in the sender's order.
+        The first violation, or None. The numbers prove that no item is missing and none is too many. The digests prove
+        that the receiver has received and recorded the sender's bytes, in the sender's order.
     """
     if outgoing is not None and incoming is not None and _fits(outgoing, incoming):
         return None
@@ -184,7 +187,7 @@ def check_channel(channel: ChannelId, outgoing: OutgoingCut | None, incoming: In
 
 
 def _fits(outgoing: OutgoingCut, incoming: IncomingCut) -> bool:
-    """Whether both ends agree. It is a quick check, because a full mesh has a million channels and nearly all of them agree."""
+    """Whether both ends agree. A fast path: a full mesh can have a million channels, nearly all consistent."""
     received, closed_at, items = incoming.received, incoming.closed_at, incoming.items
     return (
         0 <= received <= closed_at == outgoing.sent
@@ -195,7 +198,7 @@ def _fits(outgoing: OutgoingCut, incoming: IncomingCut) -> bool:
 
 
 def _at_rest(outgoing: OutgoingCut, incoming: IncomingCut) -> bool:
-    """Whether both ends say the same, with nothing in flight. Then it does not matter whether they are of one epoch."""
+    """Whether both ends agree with nothing in flight, in which case they may be from different epochs."""
     last = outgoing.last
     return (
         last is not UNSET
@@ -232,8 +235,9 @@ def check_cut(topology: Topology, snapshots: Mapping[ParticipantId, LocalSnapsho
         snapshots: Report of each participant, by the id under which it came.
 
     Returns:
-        The first violation, or None for a consistent, complete cut. The order is fixed: members by id, then strangers,
-        then channels by source and target; so each replica names the same one, whatever order the reports came in.
+        The first violation, or None for a consistent, complete cut. The order is fixed: members by id, then
+        non-members, then channels by source and target; so each replica names the same one, whatever order the reports
+        came in.
     """
     return next(violations(topology, snapshots), None)
 
@@ -266,12 +270,12 @@ def violations(topology: Topology, snapshots: Mapping[ParticipantId, LocalSnapsh
             if sent and received and _at_rest(sent, received):
                 continue
             if sent and received and _of_two_epochs(snapshots[source], snapshots[target]):
-                if found := check_quiet(ChannelId(source, target), sent, received):
-                    yield found
+                if violation := check_quiet(ChannelId(source, target), sent, received):
+                    yield violation
             elif sent is None or received is None or not _fits(sent, received):
-                found = check_channel(ChannelId(source, target), sent, received)
-                assert found is not None, "what does not fit has a name"
-                yield found
+                violation = check_channel(ChannelId(source, target), sent, received)
+                assert violation is not None, "what does not fit has a name"
+                yield violation
 
 
 def _of_two_epochs(one: LocalSnapshot, other: LocalSnapshot) -> bool:

@@ -1,6 +1,6 @@
 """Events and effects of `protocol.snapshot.chandy_lamport`.
 
-Events are facts, in the past tense; effects are orders, to be carried out from left to right before the next event.
+Events are facts, in the past tense; effects are commands, to be carried out from left to right before the next event.
 """
 
 from __future__ import annotations
@@ -27,13 +27,14 @@ class TopologySet(Plain, frozen=True, kw_only=True):
 
 
 class EpochStarted(Plain, frozen=True, kw_only=True):
-    """The coordinator's start order, with the channels that the ledger froze for the epoch."""
+    """The coordinator's start command, with the channels that the ledger froze for the epoch."""
 
     epoch: Epoch
     incoming: tuple[ChannelId, ...]
     outgoing: tuple[ChannelId, ...]
     in_use: frozenset[ChannelId] | None = None
-    """Outgoing channels with items that are not acknowledged. Markers of the others are deferred. None: no marker is."""
+    """Outgoing channels with items that are not acknowledged. Markers of the others are deferred. None: no marker
+    is."""
 
 
 class MarkerReceived(Plain, frozen=True, kw_only=True):
@@ -55,7 +56,7 @@ class MarkersNeeded(Plain, frozen=True, kw_only=True):
 
 
 class ChannelsIdle(Plain, frozen=True, kw_only=True):
-    """The leader's word: the incoming channels were idle at their senders' cuts, except those from `awaited`."""
+    """From the leader: all incoming channels but those from `awaited` were idle at their senders' cuts."""
 
     epoch: Epoch
     awaited: frozenset[str]
@@ -169,7 +170,7 @@ class LocalPartComplete(Plain, frozen=True, kw_only=True):
 
 
 class EpochDropped(Plain, frozen=True, kw_only=True):
-    """Free everything that is kept for this epoch. Tell the coordinator that it failed here, unless the coordinator ended it."""
+    """Free the epoch's resources. Report the failure to the coordinator, unless the coordinator ended the epoch."""
 
     epoch: Epoch
     reason: DropReason

@@ -1,12 +1,13 @@
 """Topology: members, channels, the host of each agent, and who must start an epoch.
 
-One topology version is a frozen document from the ledger, and everything here is a function of it. A member has a channel to each of
-its targets that is a member, and none to itself. What it sends to itself goes into its mailbox and is part of its local state. A
-participant that names itself as a target is refused: it would wait for a marker that nobody sends.
+One topology version is a frozen document from the ledger, and everything here is a function of it. A member has a
+channel to each of its targets that is a member, and none to itself. What it sends to itself goes into its mailbox and
+is part of its local state. A participant that names itself as a target is refused: it would wait for a marker that
+nobody sends.
 
-An epoch can end only if everybody takes part (Chandy & Lamport 1985, section 3.3, termination). So each participant must get the start
-order, or be reachable by markers from one that does. ``all`` works for any graph. ``minimal`` is one
-participant of each source component: a strongly connected component that no channel from outside leads into.
+An epoch can end only if everybody takes part (Chandy & Lamport 1985, section 3.3, termination). So each participant
+must get the start command, or be reachable by markers from one that does. ``all`` works for any graph. ``minimal`` is
+one participant of each source component: a strongly connected component that no channel from outside leads into.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ else:
 
 
 def check_targets(participant: str, targets: Iterable[str] | None) -> None:
-    """Refuse targets that cannot be, when a participant registers.
+    """Validate a participant's targets at registration.
 
     Raises:
         IllegalName: The participant is its own target.
@@ -98,15 +99,15 @@ class Topology:
         return tuple(channel for participant in self._by_id for channel in self.outgoing(participant))
 
     def outgoing(self, participant: ParticipantId) -> tuple[ChannelId, ...]:
-        """Channels from a member, sorted by target; none for a stranger."""
+        """Channels from a member, sorted by target; none for a non-member."""
         return tuple(ChannelId(participant, target) for target in self.targets_of(participant))
 
     def incoming(self, participant: ParticipantId) -> tuple[ChannelId, ...]:
-        """Channels to a member, sorted by source; none for a stranger."""
+        """Channels to a member, sorted by source; none for a non-member."""
         return tuple(ChannelId(source, participant) for source in self.sources_of(participant))
 
     def targets_of(self, participant: ParticipantId) -> tuple[ParticipantId, ...]:
-        """Members to which a member has a channel, sorted; none for a stranger."""
+        """Members to which a member has a channel, sorted; none for a non-member."""
         if participant not in self._by_id:
             return ()
         targets = self._targets[participant]
@@ -115,7 +116,7 @@ class Topology:
         return tuple(map(ParticipantId, sorted(targets)))
 
     def sources_of(self, participant: ParticipantId) -> tuple[ParticipantId, ...]:
-        """Members that have a channel to a member, sorted; none for a stranger."""
+        """Members that have a channel to a member, sorted; none for a non-member."""
         if participant not in self._by_id:
             return ()
         if self._is_full():
@@ -163,27 +164,29 @@ class Topology:
         components = self.components()
         if len(components) < 2:
             return components
-        place = {participant: index for index, component in enumerate(components) for participant in component}
-        entered = {place[target] for source, target in self.channels() if place[source] != place[target]}
+        component_of = {participant: index for index, component in enumerate(components) for participant in component}
+        entered = {
+            component_of[target] for source, target in self.channels() if component_of[source] != component_of[target]
+        }
         return tuple(component for index, component in enumerate(components) if index not in entered)
 
     def unreachable_from(self, starters: Iterable[ParticipantId]) -> tuple[ParticipantId, ...]:
-        """Members that would never take part if only these got the start order, sorted.
+        """Members that would never take part if only these got the start command, sorted.
 
         Args:
-            starters: Who begins; strangers among them reach nobody.
+            starters: The participants that start the epoch. Non-members are ignored.
         """
         reached = {participant for participant in starters if participant in self._by_id}
-        ahead = sorted(reached)
-        while ahead:
-            for _source, target in self.outgoing(ahead.pop()):
+        frontier = sorted(reached)
+        while frontier:
+            for _source, target in self.outgoing(frontier.pop()):
                 if target not in reached:
                     reached.add(target)
-                    ahead.append(target)
+                    frontier.append(target)
         return tuple(participant for participant in self._by_id if participant not in reached)
 
     def starters(self, mode: Literal["all", "minimal"] = "all") -> tuple[ParticipantId, ...]:
-        """Who must get the start order so that every member takes part.
+        """Who must get the start command so that every member takes part.
 
         Args:
             mode: ``all`` members, or ``minimal``: the first of each source component.

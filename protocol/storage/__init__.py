@@ -1,7 +1,7 @@
 """Object stores.
 
-A store holds the objects of one cluster (layout in `protocol.epochs.manifest`). Coordinators and participants open it with `open_store`:
-a folder, a bucket, a table, a store of another package, or ``memory:name`` within one process.
+A store holds the objects of one cluster (layout in `protocol.epochs.manifest`). Coordinators and participants open it
+with `open_store`: a folder, a bucket, a table, a store of another package, or ``memory:name`` within one process.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ __all__ = ["FilesystemStore", "MemoryStore", "ensure_format", "open_store"]
 
 
 def mint_identity() -> str:
-    """A new one, for a cluster."""
+    """Generate a random cluster identity."""
     return secrets.token_hex(IDENTITY_CHARS // 2)
 
 
@@ -44,7 +44,7 @@ class _Format(msgspec.Struct, frozen=True):
     key: str = ""
     """Id of the key that encrypts new objects; "": the store is not encrypted."""
     closed: str = ""
-    """Why nobody may write to it (`protocol.storage.moving`)."""
+    """If set, why the store is closed for writing (`protocol.storage.moving`)."""
 
 
 def open_store(
@@ -53,16 +53,17 @@ def open_store(
     """Open a cluster's object store.
 
     Args:
-        url: ``/path``, ``relative/path``, ``file:/path``, ``file:///path``, ``s3://bucket/prefix``, ``gs://bucket/prefix``,
-            ``az://container/prefix``, ``postgresql://host/database``, ``memory:name``, or a scheme of an entry point ``cleancut.stores``.
+        url: ``/path``, ``relative/path``, ``file:/path``, ``file:///path``, ``s3://bucket/prefix``,
+            ``gs://bucket/prefix``, ``az://container/prefix``, ``postgresql://host/database``, ``memory:name``, or a
+            scheme of an entry point ``cleancut.stores``.
         cluster: The cluster whose objects it holds.
-        writable: Also make it ready for writing: the cluster's folder and ``format.json``. False touches nothing, so that
-            a store on a read-only disk can be inspected.
-        secret_file: The keyring of an encrypted store lies beside it, unless CLEANCUT_KEYRING_FILE names one.
+        writable: Also make it ready for writing: the cluster's folder and ``format.json``. False touches nothing, so
+            that a store on a read-only disk can be inspected.
+        secret_file: The keyring of an encrypted store is next to it, unless CLEANCUT_KEYRING_FILE names one.
 
     Raises:
-        ConfigError: Unknown scheme; no credentials; folder missing, not readable, not writable; of another layout or cluster. Says what
-            to do.
+        ConfigError: Unknown scheme; no credentials; folder missing, not readable, not writable; of another layout or
+            cluster. Says what to do.
         StoreError: The store failed.
     """
     store = connect(url, cluster, writable=writable)
@@ -72,7 +73,7 @@ def open_store(
 
 
 def ready(store: ObjectStore, cluster: ClusterName, *, writable: bool, secret_file: str | Path | None) -> ObjectStore:
-    """`open_store` for a store that is connected already: checks its format, and adds the encryption that it asks for."""
+    """Finish opening a connected store: check its format, and wrap it if it is encrypted."""
     described, keyring = _format_of(store, cluster, create=writable, mint=mint_identity), keyring_path(secret_file)
     if described.closed and writable:
         raise ConfigError("store", f"{store.url} {described.closed}")
@@ -95,7 +96,9 @@ def ready(store: ObjectStore, cluster: ClusterName, *, writable: bool, secret_fi
 def ensure_format(
     store: ObjectStore, cluster: ClusterName, *, create: bool = True, mint: Callable[[], str] = mint_identity
 ) -> str:
-    """Check that this build can read a store, and that it belongs to the cluster. Write ``format.json`` if there is none.
+    """Check that this build can read a store, and that it belongs to the cluster.
+
+    Write ``format.json`` if there is none.
 
     Args:
         store: Any store.
@@ -104,8 +107,9 @@ def ensure_format(
         mint: Gives the identity for a new store.
 
     Returns:
-        The store's identity, which becomes that of a cluster that begins with it. Coordinators that have lost all their data so get
-        the same one again, and know what was done. "": an older build made the store, and the cluster is known by its name.
+        The store's identity, which a new cluster adopts. Coordinators that lose all their data thus get the same
+            identity again and can recognize completed work. Empty if an older build created the store; the cluster's
+            name is then used.
 
     Raises:
         ConfigError: Another layout version or cluster, or nothing there.
@@ -115,49 +119,51 @@ def ensure_format(
 
 
 def raise_format(store: ObjectStore, cluster: ClusterName, to: int = DATA_FORMAT) -> None:
-    """Keep earlier versions of Cleancut out of a store, before this one writes what they would misread. Raises as `ensure_format`.
+    """Raise the store's format version, to lock out releases that would misread it. Raises like `ensure_format`.
 
-    A store that cannot replace an object in one step keeps its number, because a crash could lose its identity.
+    A store without atomic replace keeps its version, because a crash could lose its identity.
     """
-    found = store.get(FORMAT_KEY, size_max=4 * KIB)
-    if _checked(store, cluster, found).format < to and getattr(store, "atomic_replace", True):
-        store.replace(FORMAT_KEY, canonical_json(msgspec.json.decode(found) | {"format": to}))
+    data = store.get(FORMAT_KEY, size_max=4 * KIB)
+    if _checked(store, cluster, data).format < to and getattr(store, "atomic_replace", True):
+        store.replace(FORMAT_KEY, canonical_json(msgspec.json.decode(data) | {"format": to}))
 
 
 def _format_of(store: ObjectStore, cluster: ClusterName, *, create: bool, mint: Callable[[], str]) -> _Format:
     try:
-        found = store.get(FORMAT_KEY, size_max=4 * KIB)
+        data = store.get(FORMAT_KEY, size_max=4 * KIB)
     except ObjectMissing:
         if not create:
             raise ConfigError(
                 "store", f"{store.url} has no {FORMAT_KEY} for cluster {cluster!r}: no epoch was ever written there"
             ) from None
-        found = canonical_json({"cluster": cluster, "format": DATA_FORMAT, "identity": mint()})
+        data = canonical_json({"cluster": cluster, "format": DATA_FORMAT, "identity": mint()})
         try:
-            store.put(FORMAT_KEY, found)
+            store.put(FORMAT_KEY, data)
         except ObjectConflict:
-            found = store.get(FORMAT_KEY, size_max=4 * KIB)
-    return _checked(store, cluster, found)
+            data = store.get(FORMAT_KEY, size_max=4 * KIB)
+    return _checked(store, cluster, data)
 
 
-def _checked(store: ObjectStore, cluster: ClusterName, found: bytes) -> _Format:
+def _checked(store: ObjectStore, cluster: ClusterName, data: bytes) -> _Format:
     try:
-        document = msgspec.json.decode(found, type=_Format)
+        document = msgspec.json.decode(data, type=_Format)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, ValueError):
         raise ObjectCorrupt(
-            "open", FORMAT_KEY, f"{found[:60]!r} is not a format document; restore it from a backup"
+            "open", FORMAT_KEY, f"{data[:60]!r} is not a format document; restore it from a backup"
         ) from None
     if document.format > DATA_FORMAT:
         raise ConfigError("store", too_new(store.url, document.format))
     if document.format < UNIFIED_FORMAT_MIN and document.format != (2 if document.key else 1):
         raise ConfigError(
             "store",
-            f"{store.url} has layout version {document.format}, which does not fit the rest of its {FORMAT_KEY}: restore that",
+            f"{store.url} has layout version {document.format}, "
+            f"which does not match the rest of its {FORMAT_KEY}: restore that file from a backup",
         )
     if document.cluster != cluster:
         raise ConfigError(
             "store",
-            f"{store.url} belongs to cluster {ascii(document.cluster)[:80]}, not to {cluster!r}: check the cluster's name, "
+            f"{store.url} belongs to cluster {ascii(document.cluster)[:80]}, not to {cluster!r}: "
+            "check the cluster's name, "
             "or use another folder",
         )
     return document
@@ -174,7 +180,7 @@ def clusters_in(url: str) -> list[str]:
     if folder is not None:
         if not Path(folder).is_dir():
             raise ConfigError("--store", f"{url!a} is not a folder")
-        return sorted(each.parent.name for each in Path(folder).glob(f"*/{FORMAT_KEY}"))
+        return sorted(path.parent.name for path in Path(folder).glob(f"*/{FORMAT_KEY}"))
     if scheme_of(url) == TABLE_SCHEME:
         from protocol.storage.table import clusters_in_table
 
@@ -215,5 +221,7 @@ def connect(url: str, cluster: ClusterName, *, writable: bool) -> ObjectStore:
     except Exception as error:
         raise ConfigError("store", f"{plugin.value} cannot open {url}: {type(error).__name__}: {error}") from error
     if not isinstance(opened, ObjectStore):
-        raise ConfigError("store", f"{plugin.value} gave a {type(opened).__name__}, which is no protocol.ObjectStore")
+        raise ConfigError(
+            "store", f"{plugin.value} returned a {type(opened).__name__}, which is not a protocol.ObjectStore"
+        )
     return opened

@@ -1,10 +1,12 @@
 """An object store in a bucket of S3, Google Cloud Storage or Azure.
 
 Rules:
-    * A put is one conditional write. If its answer is not "created", the object is read back: the same bytes are a success, other
-      bytes are a conflict, and none mean another try. So a lost answer, a repeated request and S3's 409 all end right.
-    * A write or a delete that failed may still take effect later. Its error says ``definite=False``.
-    * An object is missing only if the bucket is there. A 404 of a gateway or for a bucket must not look like a damaged epoch.
+    * A put is one conditional write. Unless the response is "created", the object is read back: the same bytes mean
+      success, other bytes a conflict, and no object a retry. This handles lost responses, duplicate requests and S3's
+      409.
+    * A failed write or delete may still take effect later, so its error has ``definite=False``.
+    * An object counts as missing only if the bucket exists. A 404 from a gateway, or for the bucket, must not look like
+      a corrupt epoch.
 """
 
 from __future__ import annotations
@@ -49,7 +51,7 @@ class BucketStore:
         return self._client.retrying(partial(self._create, key, self._path("put", key), bytes(data)))
 
     def replace(self, key: str, data: bytes) -> None:
-        """Replace an object in one step."""
+        """Replace an object atomically."""
         path = self._path("replace", key)
         self._change("replace", key, lambda client: client.put(path, data, use_multipart=False), sends=len(data))
 
@@ -105,16 +107,16 @@ class BucketStore:
         return (key for key, _ in self.list_sizes(prefix))
 
     def list_sizes(self, prefix: str) -> Iterator[tuple[str, int]]:
-        """As `list`, with each object's bytes. Names that are no keys are passed over."""
+        """Like `list`, with each object's size. Names that are not valid keys are skipped."""
         base = f"{self._cluster}/"
         folder = base + check_prefix(prefix).rpartition("/")[0]
 
         def read(client: Client) -> dict[str, int]:
             pages = client.list(folder, chunk_size=_PAGE_KEYS)
-            return {each["path"]: each["size"] for page in pages for each in page}
+            return {entry["path"]: entry["size"] for page in pages for entry in page}
 
-        found = self._client.listing(prefix, folder, read, one_level=False)
-        sizes = {path.removeprefix(base): size for path, size in found.items()}
+        listing = self._client.listing(prefix, folder, read, one_level=False)
+        sizes = {path.removeprefix(base): size for path, size in listing.items()}
         # Not every server sorts.
         keys = sorted(key for key in sizes if key.startswith(prefix) and all(map(SEGMENT.fullmatch, key.split("/"))))
         return ((key, sizes[key]) for key in keys)
@@ -168,10 +170,10 @@ class BucketStore:
 
 
 def folders_in(client: BucketClient) -> list[str]:
-    """The names right below a URL, where clusters are."""
+    """List the top-level folders under a URL. Each may hold a cluster."""
 
-    def read(each: Client) -> dict[str, int]:
-        return dict.fromkeys(each.list_with_delimiter()["common_prefixes"], 0)
+    def read(store: Client) -> dict[str, int]:
+        return dict.fromkeys(store.list_with_delimiter()["common_prefixes"], 0)
 
     return sorted(filter(SEGMENT.fullmatch, client.listing("", "", read, one_level=True)))
 

@@ -1,4 +1,4 @@
-"""Requests to a bucket through obstore: time limits, further tries, and errors without secrets."""
+"""Bucket requests through obstore, with timeouts, retries and redacted errors."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 from protocol.errors import ConfigError, StoreError, printable
 from protocol.limits import BUCKET_BYTES_PER_SECOND_MIN, BUCKET_SILENCE_SECONDS_MAX, BUCKET_TRIES_MAX
 from protocol.storage.credentials import AWS_ENDPOINTS, find_credentials, hide_empty_variables, read_file
-from protocol.storage.urls import BUCKET_EXTRAS, bucket_of, scheme_of
+from protocol.storage.urls import bucket_of, scheme_of
 
 if TYPE_CHECKING:
     from obstore.store import AzureStore, GCSStore, S3Store
@@ -28,7 +28,8 @@ _STATUS: Final = re.compile(r"status code: (\d{3})([A-Za-z ]*)")
 _CODE: Final = re.compile(r"<Code>(\w{1,64})</Code>")
 _ADDRESS: Final = re.compile(r"(https?://)(?:[^/\s]*@)?([^/\s?]+)")
 _CAUSE: Final = re.compile(
-    r"Connection refused|Connection reset|TimedOut|dns error|InvalidCertificate\(\s*\w+|IncompleteMessage|IncompleteBody"
+    r"Connection refused|Connection reset|TimedOut|dns error|"
+    r"InvalidCertificate\(\s*\w+|IncompleteMessage|IncompleteBody"
 )
 _UNREADABLE_NAME: Final = re.compile(
     r'Path "(.*?)" contained empty path segment|Error parsing Path "(.*?)": ', re.DOTALL
@@ -47,15 +48,15 @@ _HINTS: Final[dict[int | str, str]] = {
     404: "check the endpoint, and that the bucket exists",
     501: "the server must support conditional writes",
 }
-"""By the server's code, or else by the status."""
+"""Hints by server error code, or else by HTTP status."""
 
 
 class RequestFailed(StoreError):
     """A request to a bucket failed.
 
     Attributes:
-        status: Of HTTP; 0: there was no answer.
-        server_code: The server's word for it, such as ``NoSuchKey``; may be "".
+        status: The HTTP status; 0 if there was no response.
+        server_code: The server's error code, such as ``NoSuchKey``; may be "".
         unreadable_name: A listing has failed for an object's name.
     """
 
@@ -65,7 +66,7 @@ class RequestFailed(StoreError):
 
     @property
     def passing(self) -> bool:
-        """Whether another try may succeed."""
+        """Whether the failure is transient, so that a retry may succeed."""
         if self.unreadable_name or self.server_code == "BlobArchived":
             return False
         return self.status in {0, 408, 409, 429, 500, 502, 503, 504} or self.server_code == "RequestTimeout"
@@ -118,7 +119,7 @@ class BucketClient:
     def listing(
         self, key: str, folder: str, read: Callable[[Client], dict[str, int]], *, one_level: bool
     ) -> dict[str, int]:
-        """What `read` finds in a folder, or in the whole store for "". On S3 an object's strange name does not fail it."""
+        """List a folder ("" for the root) with `read`. On S3, fall back to a raw listing if a name is unparsable."""
         try:
             return self.retrying(lambda: self.once("list", key, read))
         except RequestFailed as failure:
@@ -129,27 +130,31 @@ class BucketClient:
         def connect(**settings: object) -> Client:
             return self._connect(self._silence, "", settings)[0]
 
-        whole = "".join(f"{part}/" for part in (self._prefix, folder.rstrip("/")) if part)
-        by_hand = partial(list_folder, connect, whole, one_level=one_level, seconds=self._silence)
-        found = self.retrying(lambda: self.once("list", key, lambda _: by_hand()))
-        return {(whole + name).removeprefix(f"{self._prefix}/"): size for name, size in found.items()}
+        full_prefix = "".join(f"{part}/" for part in (self._prefix, folder.rstrip("/")) if part)
+        raw_listing = partial(list_folder, connect, full_prefix, one_level=one_level, seconds=self._silence)
+        sizes = self.retrying(lambda: self.once("list", key, lambda _: raw_listing()))
+        return {(full_prefix + name).removeprefix(f"{self._prefix}/"): size for name, size in sizes.items()}
 
     def retrying(self, attempt: Callable[[], T], *, unanswered: bool = True) -> T:
-        """Repeat an attempt while its failure may pass. `unanswered`: also if the server may still carry it out."""
+        """Retry on transient failures.
+
+        Without `unanswered`, never retry a request that the server may still execute.
+        """
         deadline = time.monotonic() + 2 * self._silence
         for number in range(BUCKET_TRIES_MAX - 1):
             try:
                 return attempt()
             except RequestFailed as failure:
-                again = failure.passing if unanswered else failure.status in {409, 429, 503}
-                if not again or time.monotonic() > deadline:
+                retryable = failure.passing if unanswered else failure.status in {409, 429, 503}
+                if not retryable or time.monotonic() > deadline:
                     raise
-            pause = _FIRST_PAUSE_MS << number
-            time.sleep((pause + secrets.randbelow(pause)) / 2000)
+            backoff = _FIRST_PAUSE_MS << number
+            time.sleep((backoff + secrets.randbelow(backoff)) / 2000)
         return attempt()
 
     def _client(self, sends: int) -> tuple[Client, dict[str, str]]:
-        # A server is silent during an upload, and a client has one time limit. So there is a client for each class of sizes.
+        # A server is silent during an upload, and a client has one time limit. So there is a client for each class of
+        # sizes.
         seconds = self._silence
         while sends > seconds * BUCKET_BYTES_PER_SECOND_MIN:
             seconds *= 4
@@ -163,17 +168,16 @@ class BucketClient:
             from obstore.exceptions import BaseError
             from obstore.store import AzureStore, GCSStore, S3Store
         except ImportError:
-            extra = BUCKET_EXTRAS[self._scheme]
-            raise ConfigError("store", f"{self.url} needs obstore: pip install 'cleancut[{extra}]'") from None
-        found = find_credentials(self._scheme, os.environ)
+            raise ConfigError("store", f"{self.url} needs obstore: pip install obstore") from None
+        credentials = find_credentials(self._scheme, os.environ)
         endpoints = {name: os.environ.get(name, "") for name in AWS_ENDPOINTS} | {
-            "endpoint_url": found.get("endpoint", "")
+            "endpoint_url": credentials.get("endpoint", "")
         }
         for name, given in endpoints.items() if self._scheme == "s3" else ():
             if given.strip() and not re.fullmatch(r"https?://[\w.:\[\]-]+(/[\w./-]*)?", given, re.ASCII):
                 raise ConfigError(name, "must be https://host[:port] or http://host[:port]")
         hide_empty_variables()
-        config: dict[str, Any] = {**found, **settings}
+        config: dict[str, Any] = {**credentials, **settings}
         # Only an endpoint that the operator has written with http:// is without TLS.
         options: dict[str, Any] = {
             "allow_http": True,
@@ -197,28 +201,31 @@ class BucketClient:
         except (BaseError, ValueError, OSError) as error:
             problem = str(error)
         else:
-            return client, found
-        for secret in found.values():
+            return client, credentials
+        for secret in credentials.values():
             problem = problem.replace(secret, "...")
         raise ConfigError("store", f"{self.url}: {problem.splitlines()[0][:300]}")
 
     def _failure(self, operation: str, key: str, text: str) -> RequestFailed:
-        """Obstore has status and cause only in its text. Of a server's answer only the code is kept: the rest may quote a token."""
-        status, code, address, cause = (each.search(text) for each in (_STATUS, _CODE, _ADDRESS, _CAUSE))
-        place = f"{self.url} at {address[1]}{address[2]}" if address else self.url
+        """Parse obstore's error text. Only the code of a server response is kept, since the rest may quote a token."""
+        status, code, address, cause = (pattern.search(text) for pattern in (_STATUS, _CODE, _ADDRESS, _CAUSE))
+        location = f"{self.url} at {address[1]}{address[2]}" if address else self.url
         number = int(status[1]) if status else next((means for words, means in _UNNUMBERED if words in text), 0)
         unreadable = _UNREADABLE_NAME.search(text) if operation == "list" else None
         if unreadable:
             name = printable(unreadable[1] or unreadable[2])
-            reason = f"{self.url} cannot be listed because of the name of the object {name}; it is not Cleancut's, so move it away"
+            reason = (
+                f"{self.url} cannot be listed because of the name of the object {name}; it is not Cleancut's, "
+                "so move it away"
+            )
         elif status:
-            reason = f"{place} answered {number} {code[1] if code else status[2].strip()}"
+            reason = f"{location} answered {number} {code[1] if code else status[2].strip()}"
             hint = _HINTS.get(code[1] if code else "") or _HINTS.get(number)
             reason += f"; {hint}" if hint else ""
         elif cause:
-            reason = f"{place} gave no answer: " + re.sub(r"\(\s*", ", ", cause[0])
+            reason = f"{location} gave no answer: " + re.sub(r"\(\s*", ", ", cause[0])
         else:
-            reason = f"{place}: " + re.sub(r"https?://\S+", "...", text.partition("\n")[0])[:300]
+            reason = f"{location}: " + re.sub(r"https?://\S+", "...", text.partition("\n")[0])[:300]
         failure = RequestFailed(operation, key, reason, definite=operation in {"get", "list"})
         failure.status, failure.server_code = number, code[1] if code else ""
         failure.unreadable_name = bool(unreadable)

@@ -1,6 +1,7 @@
-"""The promises of `ObjectStore`, as checks that run on any store. ``cleancut store test URL`` runs them.
+"""Conformance checks of the `ObjectStore` contract. ``cleancut store test URL`` runs them on any store.
 
-Each check gets an empty store, and raises `AssertionError` if the promise is broken. None can see whether a write outlasts a power cut.
+Each check gets an empty store and raises `AssertionError` on a violation. None can test durability across a power
+failure.
 """
 
 from __future__ import annotations
@@ -17,13 +18,13 @@ from protocol.ports import ObjectStore, PutResult
 from protocol.storage.listing import list_sizes
 
 CHECKS: Final[dict[str, Callable[[ObjectStore], None]]] = {}
-"""Promise -> its check."""
+"""Description -> check. The description is derived from the function's name."""
 _KEY: Final = "packs/ab/abcdef"
 _LARGE: Final = 5_120_000
 _RACERS: Final = 4
 _ILLEGAL_KEYS: Final[tuple[Any, ...]] = (
-    "", "/", "..", "../x", "a/../b", "a//b", "a/", "/a", "./a", "a/.", ".hidden", "a/.tmp-1-2", "a\0b", "A/b", "a b", "a\\b",
-    "a\nb", "é", "a\u202eb", "~", "-rf", "x" * 300, "/".join(["a"] * 300), "con:", None, 7, b"bytes",
+    "", "/", "..", "../x", "a/../b", "a//b", "a/", "/a", "./a", "a/.", ".hidden", "a/.tmp-1-2", "a\0b", "A/b",
+    "a b", "a\\b", "a\nb", "é", "a\u202eb", "~", "-rf", "x" * 300, "/".join(["a"] * 300), "con:", None, 7, b"bytes",
 )  # fmt: skip
 _ILLEGAL_PREFIXES: Final[tuple[Any, ...]] = ("..", "/", "a//", ".tmp", "A", "a/../", None)
 
@@ -49,7 +50,7 @@ def _fails(what: str, kind: type[StoreError], call: Callable[[], object]) -> Sto
 def _rounds() -> Iterator[int]:
     """As many tries of a race as fit into half a second, and at least one."""
     enough = time.monotonic() + 0.5
-    return (each for each in range(100) if not each or time.monotonic() < enough)
+    return (attempt for attempt in range(100) if not attempt or time.monotonic() < enough)
 
 
 def _get(store: ObjectStore, key: str = _KEY) -> bytes:
@@ -92,7 +93,7 @@ def _of_racing_puts_one_creates(store: ObjectStore) -> None:
             return None
 
     with ThreadPoolExecutor(_RACERS) as threads:
-        for key in (f"epochs/race-{each}" for each in _rounds()):
+        for key in (f"epochs/race-{attempt}" for attempt in _rounds()):
             results = list(threads.map(partial(race, key), range(_RACERS)))
             _equal("puts that created", results.count(PutResult.CREATED), 1)
             winners = [number for number, result in enumerate(results) if result is not None]
@@ -115,7 +116,7 @@ def _seen_during(store: ObjectStore, key: str, write: Callable[[], object]) -> s
 @_check
 def _a_reader_never_sees_half_of_a_put(store: ObjectStore) -> None:
     data = b"x" * 1_000_000
-    for key in (f"a/{each}" for each in _rounds()):
+    for key in (f"a/{attempt}" for attempt in _rounds()):
         _equal("other contents seen", _seen_during(store, key, partial(store.put, key, data)) - {None, data}, set())
         store.delete(key)
 
@@ -124,7 +125,7 @@ def _a_reader_never_sees_half_of_a_put(store: ObjectStore) -> None:
 def _replace_is_one_step(store: ObjectStore) -> None:
     contents = (b"x" * 300_000, b"y" * 200_000)
     store.put(_KEY, contents[1])
-    for data in (contents[each % 2] for each in _rounds()):
+    for data in (contents[attempt % 2] for attempt in _rounds()):
         seen = _seen_during(store, _KEY, partial(store.replace, _KEY, data))
         _equal("other contents seen", seen - {*contents}, set())
 

@@ -1,7 +1,7 @@
 """Finds a bucket's credentials in the environment and in files.
 
-A cloud client without credentials asks the machine's metadata service, and outside of a cloud it waits in vain. So missing
-credentials are an error here, unless the operator asks for the machine's own.
+A cloud client without credentials asks the machine's metadata service, and outside of a cloud it waits in vain. So
+missing credentials are an error here, unless the operator asks for the machine's own.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _SECRETS: Final = {
         "AZURE_CLIENT_SECRET": "client_secret",
     },
 }
-"""Variable -> obstore's name. Each may also stand in the file that ``<variable>_FILE`` names."""
+"""Variable -> obstore option. Each value can also be read from the file named by ``<variable>_FILE``."""
 _ENOUGH: Final = {
     "s3": (
         ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"),
@@ -52,30 +52,32 @@ _OTHER_SIGN_INS: Final = frozenset({"sso_session", "sso_start_url", "role_arn", 
 
 
 def find_credentials(scheme: str, env: Mapping[str, str]) -> dict[str, str]:
-    """The secrets for obstore, and the place that their profile names. It reads all other variables itself.
+    """Return obstore's secrets, plus the profile's region and endpoint. obstore reads other variables itself.
 
     Raises:
         ConfigError: There are none, or a file cannot be read. The message has no secret.
     """
     names = _SECRETS[scheme]
-    found = {name: value.strip() for name, value in env.items() if value.strip()}
+    values = {name: value.strip() for name, value in env.items() if value.strip()}
     for name in names:
-        if f"{name}_FILE" in found:
-            found[name] = read_file(f"{name}_FILE", found[f"{name}_FILE"])
+        if f"{name}_FILE" in values:
+            values[name] = read_file(f"{name}_FILE", values[f"{name}_FILE"])
 
     def enough() -> bool:
-        return found.get(MACHINE_VARIABLE) == "machine" or any(all(map(found.get, each)) for each in _ENOUGH[scheme])
+        return values.get(MACHINE_VARIABLE) == "machine" or any(
+            all(map(values.get, required)) for required in _ENOUGH[scheme]
+        )
 
-    place = {}
-    if scheme == "s3" and not enough() and not found.keys() & names:
-        profile = _aws_profile(found)
-        found.update({name: profile.get(name.lower(), "") for name in names})
-        if not found.keys() & {"AWS_REGION", "AWS_DEFAULT_REGION"}:
-            place["region"] = profile.get("region", "")
-        if not found.keys() & AWS_ENDPOINTS:
-            place["endpoint"] = profile.get("endpoint_url", "")
-    if scheme == "gs" and not found.keys() & {"GOOGLE_SERVICE_ACCOUNT", *names}:
-        _check_google_file(found.get("GOOGLE_APPLICATION_CREDENTIALS", ""))
+    location = {}
+    if scheme == "s3" and not enough() and not values.keys() & names:
+        profile = _aws_profile(values)
+        values.update({name: profile.get(name.lower(), "") for name in names})
+        if not values.keys() & {"AWS_REGION", "AWS_DEFAULT_REGION"}:
+            location["region"] = profile.get("region", "")
+        if not values.keys() & AWS_ENDPOINTS:
+            location["endpoint"] = profile.get("endpoint_url", "")
+    if scheme == "gs" and not values.keys() & {"GOOGLE_SERVICE_ACCOUNT", *names}:
+        _check_google_file(values.get("GOOGLE_APPLICATION_CREDENTIALS", ""))
     if not enough():
         raise ConfigError(
             "store",
@@ -84,10 +86,10 @@ def find_credentials(scheme: str, env: Mapping[str, str]) -> dict[str, str]:
         )
     for name in names:
         # These go into headers. Google's key is a JSON document.
-        if scheme != "gs" and not (found.get(name, "").isascii() and found.get(name, "").isprintable()):
+        if scheme != "gs" and not (values.get(name, "").isascii() and values.get(name, "").isprintable()):
             raise ConfigError(name, "must be one line of ASCII")
     return {
-        key: value for key, value in (place | {names[name]: found.get(name, "") for name in names}).items() if value
+        key: value for key, value in (location | {names[name]: values.get(name, "") for name in names}).items() if value
     }
 
 
@@ -104,9 +106,10 @@ def read_file(variable: str, path: str) -> str:
 
 
 def hide_empty_variables() -> None:
-    """Obstore reads the process's variables itself, and takes an empty one for a key or a region. Compose files make such variables.
+    """Unset empty cloud variables, which Compose files often create and obstore would use as a key or region.
 
-    They stay in `os.environ`. They are not put back, since that may move the environment while another thread reads it.
+    They stay in `os.environ`. They are not set again, since that could reallocate the environment while another thread
+    reads it.
     """
     for name, value in list(os.environ.items()):
         # An empty AWS_PAGER means something to a child that runs the AWS command.
@@ -124,7 +127,7 @@ def _aws_profile(env: Mapping[str, str]) -> dict[str, str]:
         ),
         "AWS_SHARED_CREDENTIALS_FILE": ("credentials", {profile}),
     }
-    found: dict[str, str] = {}
+    settings: dict[str, str] = {}
     read = []
     for variable, (usual, names) in sections.items():
         path = env.get(variable) or os.path.join(env.get("HOME", os.devnull), ".aws", usual)
@@ -139,16 +142,16 @@ def _aws_profile(env: Mapping[str, str]) -> dict[str, str]:
             raise ConfigError(variable, f"{path} is not a file of AWS profiles") from None
         read.append(path)
         for name in sorted(names & {*profiles}):
-            found |= {key: value for key, value in profiles[name].items() if value}
-    if read and not found and "AWS_PROFILE" in env:
+            settings |= {key: value for key, value in profiles[name].items() if value}
+    if read and not settings and "AWS_PROFILE" in env:
         raise ConfigError("AWS_PROFILE", f"there is no profile {profile!a} in {' or '.join(read)}")
-    if "aws_access_key_id" not in found and (other := sorted(found.keys() & _OTHER_SIGN_INS)):
+    if "aws_access_key_id" not in settings and (other := sorted(settings.keys() & _OTHER_SIGN_INS)):
         raise ConfigError(
             "AWS_PROFILE",
             f"the profile {profile!a} signs in with {other[0]}, and only keys are read; "
             f"get them with: aws configure export-credentials --profile {profile!a} --format env",
         )
-    return found
+    return settings
 
 
 def _check_google_file(path: str) -> None:
@@ -159,6 +162,7 @@ def _check_google_file(path: str) -> None:
     if kind not in ("service_account", "authorized_user"):
         raise ConfigError(
             "GOOGLE_APPLICATION_CREDENTIALS",
-            f"its file has the type {kind!a:.60}, and only service_account and authorized_user are read; take a service "
+            f"its file has the type {kind!a:.60}, and only service_account and authorized_user are read; "
+            "take a service "
             f"account's key, or on Google's machines unset it and set {MACHINE_VARIABLE}=machine",
         )

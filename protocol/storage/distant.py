@@ -1,4 +1,4 @@
-"""How a bucket is read with few round trips: requests go side by side, and the indexes of large packs are remembered."""
+"""Reduces the latency of remote stores with parallel requests and an LRU cache of pack indexes."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ class DistantReads:
     def __init__(self) -> None:
         self._spare_threads = threading.Semaphore(READ_THREADS_MAX)
         self._indexes: dict[str, tuple[int, bytes]] = {}
-        """The one that was used last comes last."""
+        """In LRU order: the most recently used comes last."""
         self._bytes = 0
         self._lock = threading.RLock()
 
     def side_by_side(self, work: Callable[[_Item], _Result], items: Iterable[_Item]) -> list[_Result]:
-        """See `Distant`. The caller's thread works, too. So `work` may call this again, and nobody waits for a free thread."""
+        """See `Distant`. The calling thread also takes items, so nested calls cannot deadlock waiting for a thread."""
         waiting = deque(enumerate(items))
         results: dict[int, _Result] = {}
         errors: dict[int, Exception] = {}
@@ -76,7 +76,7 @@ class DistantReads:
             return self._indexes.get(pack)
 
     def remember(self, pack: str, size: int, end: bytes) -> None:
-        """See `Distant`. The indexes that were not used for the longest time make room."""
+        """Cache an index, evicting the least recently used ones."""
         with self._lock:
             self.forget(pack)
             if len(end) + KIB <= INDEXES_BYTES_MAX:

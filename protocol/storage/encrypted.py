@@ -1,12 +1,13 @@
-"""A store that encrypts packs, local snapshots and the history on their way into another one. `docs/design/objects.md` has the bytes.
+"""A store wrapper that encrypts packs, local snapshots, the ledger copy and the history.
 
-Its users see plain bytes under the same keys. So an object can be encrypted anew with another key, and no manifest changes.
+Callers see plaintext under the same keys, so an object can be re-encrypted without changing any manifest.
+`docs/design/objects.md` specifies the format.
 
 Rules:
-    * Each object has an AES-256-GCM key of its own, derived from a random salt and its name. So no nonce is used twice, and no block
-      fits another place. Blocks are small, so that a range can be read alone.
+    * Each object has an AES-256-GCM key of its own, derived from a random salt and its name. So no nonce is used twice,
+      and no block is valid at another position. Blocks are small, so that a range can be read alone.
     * ``format.json`` names the key for new objects. Each put reads it, so a rotation needs no restart.
-    * A missing key is a `StoreError`, never `ObjectCorrupt`: nobody may replace such an object, or give its epoch up.
+    * A missing key is a `StoreError`, never `ObjectCorrupt`: nobody may replace such an object, or abandon its epoch.
     * Objects that are not encrypted yet are read as they are. Their digests vouch for them.
 """
 
@@ -40,7 +41,7 @@ _TAG_BYTES: Final = 16
 _STORED_BLOCK_BYTES: Final = BLOCK_BYTES + _TAG_BYTES
 _FIELDS: Final = struct.Struct(">8s8s16sQ")
 _CHECK_BYTES: Final = 8
-"""The header's checksum tells a damaged id from that of a missing key."""
+"""Size of the header checksum, which distinguishes a corrupt key id from a missing key."""
 _HEADER_BYTES: Final = _FIELDS.size + _CHECK_BYTES
 _HEADERS_REMEMBERED_MAX: Final = 1024
 _READS_MAX: Final = 4
@@ -107,7 +108,7 @@ class EncryptedStore:
         except ObjectTooLarge as error:
             raise ObjectCorrupt("get", key, error.reason) from None  # its size is not that of the plain bytes
         if len(data) > size_max:
-            raise ObjectCorrupt("get", key, f"{len(data)} bytes; at most {size_max} are read")
+            raise ObjectCorrupt("get", key, f"{len(data)} bytes; the read limit is {size_max}")
         return data
 
     def get_range(self, key: str, offset: int, length: int) -> bytes:
@@ -192,7 +193,7 @@ class EncryptedStore:
         return out.getvalue()
 
     def plain(self, key: str, stored: bytes) -> bytes:
-        """Undo `encrypt`."""
+        """Decrypt a stored object. An unencrypted one is returned unchanged."""
         header = _parsed(key, stored[:_HEADER_BYTES])
         if header is None:
             return stored

@@ -16,12 +16,13 @@ Rules:
     * A failed fsync is final for its file: the kernel may have marked the lost pages clean, and a second fsync would
       "succeed" (Rebello et al. 2020). The temporary file goes away; only another put, into a new file, can help. If the
       fsync of the folder failed after the link, the object may or may not outlive a power cut: the error says
-      ``definite=False``, and the next put of that key writes it anew.
-    * If a key has the same bytes already, file and folder are made durable before `ALREADY_THERE` is answered: the process that wrote
-      them may have died before its fsync. The same holds for a folder that is there already. Its fsync may also have failed, and then
-      a second fsync would "succeed" and write nothing. So the folder is changed first, and the next fsync must write its names.
-    * Every error carries errno and path. Nothing is cached that would outlive its cause: when the disk has room again, or
-      the folder is mounted again, the next call works.
+      ``definite=False``, and the next put of that key rewrites it.
+    * If a key has the same bytes already, file and folder are made durable before `ALREADY_THERE` is answered: the
+      process that wrote them may have died before its fsync. The same holds for a folder that is there already. Its
+      fsync may also have failed, and then a second fsync would "succeed" and write nothing. So the folder is changed
+      first, and the next fsync must write its names.
+    * Every error carries errno and path. Nothing is cached that would outlive its cause: when the disk has room again,
+      or the folder is mounted again, the next call works.
 
 It cannot notice a file system that lies about fsync.
 """
@@ -46,8 +47,8 @@ from protocol.storage.system import NO_LINKS, SystemCalls
 _STEP_BYTES: Final = MIB
 """Written, read and compared in steps of this size."""
 _AHEAD_BYTES: Final = MIB
-"""After a read of this size the kernel is asked to read ahead. A pack is opened for each range, so the kernel does not see by itself
-that the ranges follow each other."""
+"""After a read of this size the kernel is asked to read ahead. A pack is opened for each range, so the kernel does not
+see by itself that the ranges follow each other."""
 _NOT_A_FOLDER: Final = frozenset({errno.ELOOP, errno.ENOTDIR})
 
 
@@ -64,7 +65,7 @@ class FilesystemStore:
         self._durable_folders: set[str] = set()
         """Folders whose names are known to be durable: some hundred at most."""
         self._doubtful: set[str] = set()
-        """Keys that are visible here and whose fsync failed: the next put writes them anew."""
+        """Keys that are visible but whose fsync failed. The next put rewrites them."""
 
     @property
     def url(self) -> str:
@@ -77,7 +78,7 @@ class FilesystemStore:
         return self._cluster
 
     def path(self, key: str) -> str:
-        """Where an object lies, for people and error messages."""
+        """Return an object's path, for display and error messages."""
         return os.path.join(self._root, self._cluster, key)
 
     # --- the port ---------------------------------------------------------------------------------------------------
@@ -96,7 +97,7 @@ class FilesystemStore:
             return self._create(key, name, data, folder, replace=existing is not None)
 
     def replace(self, key: str, data: bytes) -> None:
-        """Replace an object in one step; durable, name included, on return."""
+        """Replace an object atomically; durable, name included, on return."""
         folder_path, _, name = check_key("replace", key).rpartition("/")
         with self._errors("replace", key), self._folder(folder_path, create=True) as folder:
             self._create(key, name, data, folder, replace=True)
@@ -105,7 +106,7 @@ class FilesystemStore:
         """The whole object."""
         with self._reading(key) as (descriptor, size):
             if size > size_max:
-                raise ObjectCorrupt("get", key, f"{size} bytes; at most {size_max} are read")
+                raise ObjectCorrupt("get", key, f"{size} bytes; the read limit is {size_max}")
             return self._read(key, descriptor, 0, size)
 
     def get_range(self, key: str, offset: int, length: int) -> bytes:
@@ -129,12 +130,12 @@ class FilesystemStore:
             return size
 
     def list(self, prefix: str) -> Iterator[str]:
-        """Keys that begin with `prefix`, sorted. Temporary files, links and names that are no keys are passed over."""
+        """Return the sorted keys with this prefix, skipping temporary files, links and invalid names."""
         folder_path, _, _ = check_prefix(prefix).rpartition("/")
         return self._walk(folder_path, prefix)
 
     def delete(self, key: str) -> None:
-        """Remove an object; a missing one is fine. It is not made durable: after a power cut the object may be there again."""
+        """Remove an object if it exists. The removal is not synced, so it may be undone by a power failure."""
         folder_path, _, name = check_key("delete", key).rpartition("/")
         with self._errors("delete", key):
             try:
@@ -146,7 +147,7 @@ class FilesystemStore:
     # --- opening ----------------------------------------------------------------------------------------------------
 
     def check_openable(self, *, writable: bool) -> None:
-        """Find out at once what would fail later.
+        """Fail early if the store cannot be used.
 
         Args:
             writable: Also create the cluster's folder where it is missing, and try to write.
@@ -362,8 +363,8 @@ class FilesystemStore:
     def _folder(self, path: str, *, create: bool = False) -> Iterator[int]:
         """The descriptor of a folder below the cluster's; the cluster's own is never created here.
 
-        A root or cluster folder that is gone is a `StoreError` in every operation, never a missing object: it means that
-        a disk is not mounted.
+        A root or cluster folder that is gone is a `StoreError` in every operation, never a missing object: it means
+        that a disk is not mounted.
         """
         try:
             current = self._system.open_root(self._root)
@@ -387,7 +388,7 @@ class FilesystemStore:
 
     def _enter(self, walked: str, part: str, parent: int, *, create: bool) -> int:
         system = self._system
-        made = False
+        created = False
         try:
             child = system.open_folder(part, parent)
             known = not create or walked in self._durable_folders
@@ -396,15 +397,16 @@ class FilesystemStore:
                 raise
             with suppress(FileExistsError):
                 system.make_folder(part, parent)
-                made = True
+                created = True
             child = system.open_folder(part, parent)
             known = False
         if not known:
             # Also for a folder that was there: the process that made it may have crashed before its fsync.
             durable = [walked]
             try:
-                if not made:
-                    # One fsync serves all that are there. Else each process would pay one for each of 256 folders of packs.
+                if not created:
+                    # One fsync serves all that are there. Else each process would pay one for each of 256 folders of
+                    # packs.
                     above = walked.removesuffix(part)
                     durable += [above + name for name, is_folder in system.names(parent) if is_folder]
                     self._change(parent)
@@ -446,7 +448,7 @@ class FilesystemStore:
 
     def _check_writable(self, root: int) -> None:
         system = self._system
-        place = f"{self._root}/{self._cluster}"
+        path = f"{self._root}/{self._cluster}"
         try:
             with suppress(FileExistsError):
                 system.make_folder(self._cluster, root)
@@ -458,7 +460,8 @@ class FilesystemStore:
         except OSError as error:
             raise ConfigError(
                 "store",
-                f"{place} is not writable: {_name(error)}: {error.strerror}; change its owner or mode, make room, or mount it "
+                f"{path} is not writable: {_name(error)}: {error.strerror}; change its owner or mode, "
+                "free some space, or mount it "
                 "for writing",
             ) from None
 

@@ -39,13 +39,14 @@ def read_keyring(path: Path) -> dict[str, bytes]:
     except OSError as error:
         raise ConfigError(
             "keyring",
-            f"the store is encrypted, and {path} cannot be read: {error.strerror}; copy the keyring there, or set {VARIABLE}",
+            f"the store is encrypted, and {path} cannot be read: {error.strerror}; copy the keyring there, "
+            f"or set {VARIABLE}",
         ) from None
     keys = {}
     for number, line in enumerate(lines, 1):
         if text := line.partition(b"#")[0].strip():
             if not _KEY.fullmatch(text):
-                raise ConfigError("keyring", f"line {number} of {path} is no key: a key has 64 hex digits")
+                raise ConfigError("keyring", f"line {number} of {path} is not a key: a key has 64 hex digits")
             key = bytes.fromhex(text.decode())
             keys[_id_of(key)] = key
     if not keys:
@@ -57,7 +58,7 @@ def add_key(path: Path) -> str:
     """Add a new key, durably, and return its id. Makes the file if there is none.
 
     Raises:
-        ConfigError: The file is no keyring.
+        ConfigError: The file is not a valid keyring.
         OSError: It cannot be written.
     """
     key = secrets.token_bytes(32)

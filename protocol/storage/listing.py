@@ -18,7 +18,7 @@ def exists(store: ObjectStore, key: str) -> bool:
 
 
 def list_sizes(store: ObjectStore, prefix: str) -> Iterator[tuple[str, int]]:
-    """Each key that begins with `prefix` and its object's bytes, sorted. Uses the store's own `list_sizes` if it has one."""
+    """Yield sorted (key, size) pairs with this prefix. Uses the store's own `list_sizes` if it has one."""
     own = getattr(store, "list_sizes", None)
     if own is not None:
         yield from own(prefix)

@@ -1,7 +1,7 @@
 """An object store in memory, for one process, tests and simulation. Its objects are gone when the process ends.
 
-Tests can make the next put fail, and can have a hook called before every operation, which may wait or raise. `operations` lists what
-was done.
+Tests can make the next put fail, and can have a hook called before every operation, which may wait or raise.
+`operations` lists what was done.
 """
 
 from __future__ import annotations
@@ -28,7 +28,8 @@ class MemoryStore:
 
     Attributes:
         operations: The last operations with their keys, oldest first.
-        before_operation: Called with operation and key before each one, outside the lock: a place for delays and faults.
+        before_operation: Called with operation and key before each one, outside the lock: a place for delays and
+            faults.
     """
 
     def __init__(self, cluster: ClusterName, *, name: str = "") -> None:
@@ -61,13 +62,13 @@ class MemoryStore:
         if self._put_failures:
             raise self._put_failures.popleft()
         with self._lock:
-            there = self._objects.get(key)
-            if there is None:
+            existing = self._objects.get(key)
+            if existing is None:
                 self._objects[key] = bytes(data)
                 return PutResult.CREATED
-            if there == data:
+            if existing == data:
                 return PutResult.ALREADY_THERE
-        raise ObjectConflict("put", key, f"holds {len(there)} other bytes already; these were {len(data)}")
+        raise ObjectConflict("put", key, f"holds {len(existing)} other bytes already; these were {len(data)}")
 
     def replace(self, key: str, data: bytes) -> None:
         """Replace an object."""

@@ -1,7 +1,8 @@
-"""Moves a store: all its objects as they are stored, also encrypted ones and those of an epoch that is still open.
+"""Moves a store by copying all objects verbatim, including encrypted ones and those of open epochs.
 
-Until the copy is whole, its ``format.json`` says so. Nobody can write to such a store, and only in such a store does a move delete
-anything. So a move may be killed and made again, and it cannot harm a backup or a cluster that it is pointed at by mistake.
+Until the copy is complete, its ``format.json`` marks it as closed for writing, and a move deletes objects only from a
+store marked that way. A move can thus be killed and repeated, and cannot harm a backup or cluster that it is pointed at
+by mistake.
 """
 
 from __future__ import annotations
@@ -24,11 +25,12 @@ if TYPE_CHECKING:
 
     from protocol.ports import ObjectStore
 
+# Stored in format.json and compared exactly, so this text must not change.
 _FILLING: Final = "is not whole yet: run the move to it again"
 
 
 def described(store: ObjectStore) -> dict[str, Any]:
-    """Its ``format.json``; empty: it has none."""
+    """Return the store's ``format.json``, or an empty dict if it has none."""
     try:
         return msgspec.json.decode(store.get(FORMAT_KEY, size_max=4 * KIB), type=dict[str, Any])
     except ObjectMissing:
@@ -36,7 +38,10 @@ def described(store: ObjectStore) -> dict[str, Any]:
 
 
 def mark(store: ObjectStore, **notes: str) -> None:
-    """Write notes into ``format.json``; "" takes one out. Earlier versions would overlook them, so they are kept out."""
+    """Set fields in ``format.json`` ("" removes one).
+
+    Also raises the format, since older releases would ignore them.
+    """
     store.replace(FORMAT_KEY, _with(described(store), **notes))
 
 
@@ -46,28 +51,39 @@ def is_filling(store: ObjectStore) -> bool:
 
 
 def mirror(source: ObjectStore, target: ObjectStore, progress: Callable[[int, int], None]) -> None:
-    """Make `target` equal to `source`. If that is in use meanwhile, the next call copies what has changed.
+    """Make `target` equal to `source`. If the source changes meanwhile, the next call copies the difference.
 
     Raises:
         Refused: `target` has something else than an unfinished copy of `source`.
     """
-    ours, theirs, wanted, there = described(source), described(target), _objects(source), _objects(target)
-    if not ours or is_filling(source):
-        raise Refused("incomplete", f"{source.url} {_FILLING if ours else 'has no store of this cluster'}")
-    filling = _with(ours, closed=_FILLING, move="", ledger_in="", store_in="")
-    is_unused = is_filling(target) or ("closed" in theirs and not there)
-    if not there and not theirs:
+    source_format, target_format, source_objects, target_objects = (
+        described(source),
+        described(target),
+        _objects(source),
+        _objects(target),
+    )
+    if not source_format or is_filling(source):
+        raise Refused("incomplete", f"{source.url} {_FILLING if source_format else 'has no store of this cluster'}")
+    filling = _with(source_format, closed=_FILLING, move="", ledger_in="", store_in="")
+    is_unused = is_filling(target) or ("closed" in target_format and not target_objects)
+    if not target_objects and not target_format:
         probe(target)
         target.put(FORMAT_KEY, filling)
-    elif not is_unused or theirs.get("identity") != ours.get("identity"):
-        raise Refused("exists", f"{target.url} holds a cluster {ours['cluster']} already: name an empty place")
-    # But for the copy of the ledger, an object changes only with its size, or with the key that encrypts it.
-    same_key = ours.get("key") == theirs.get("key")
-    kept = {key for key, size in there.items() if same_key and wanted.get(key) == size and key != LEDGER_KEY}
-    for key in sorted(there.keys() - kept):
+    elif not is_unused or target_format.get("identity") != source_format.get("identity"):
+        raise Refused(
+            "exists", f"{target.url} holds a cluster {source_format['cluster']} already: choose an empty store"
+        )
+    # Except for the ledger copy, an object changes only if its size or its encryption key does.
+    same_key = source_format.get("key") == target_format.get("key")
+    kept = {
+        key
+        for key, size in target_objects.items()
+        if same_key and source_objects.get(key) == size and key != LEDGER_KEY
+    }
+    for key in sorted(target_objects.keys() - kept):
         target.delete(key)
     target.replace(FORMAT_KEY, filling)
-    missing = sorted(wanted.keys() - kept)
+    missing = sorted(source_objects.keys() - kept)
     for done, key in enumerate(missing):
         progress(done, len(missing))
         with suppress(ObjectMissing):  # the collector has deleted it
@@ -77,7 +93,9 @@ def mirror(source: ObjectStore, target: ObjectStore, progress: Callable[[int, in
 def demand_equal(source: ObjectStore, target: ObjectStore) -> None:
     """Raise `Refused` unless both list the same objects."""
     if other := _objects(source).items() ^ _objects(target).items():
-        raise Refused("in-use", f"{min(other)[0]} has changed in {source.url}: end all that uses it, and move again")
+        raise Refused(
+            "in-use", f"{min(other)[0]} has changed in {source.url}: stop everything that uses it, and move again"
+        )
 
 
 def _objects(store: ObjectStore) -> dict[str, int]:
@@ -85,4 +103,6 @@ def _objects(store: ObjectStore) -> dict[str, int]:
 
 
 def _with(document: dict[str, Any], **notes: str) -> bytes:
-    return canonical_json({name: each for name, each in (document | notes | {"format": DATA_FORMAT}).items() if each})
+    return canonical_json(
+        {name: value for name, value in (document | notes | {"format": DATA_FORMAT}).items() if value}
+    )

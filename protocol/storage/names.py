@@ -1,8 +1,8 @@
 """Legal object keys, the same for every store.
 
 A key is one or more segments of ``a-z 0-9 . _ -`` with a slash between them; a segment begins with a letter or a digit.
-So there is no ``..``, no absolute path, no hidden file, nothing that a file system folds or a shell expands, and names of
-temporary files (which begin with a dot) can never be keys (T7).
+So there is no ``..``, no absolute path, no hidden file, nothing that a file system folds or a shell expands, and names
+of temporary files (which begin with a dot) can never be keys (T7).
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ def check_prefix(prefix: object) -> str:
         StoreError: No legal key begins with it.
     """
     if not isinstance(prefix, str) or len(prefix) > KEY_BYTES_MAX or _PREFIX.fullmatch(prefix) is None:
-        raise StoreError("list", _shown(prefix), "no legal key begins so")
+        raise StoreError("list", _shown(prefix), "no legal key has this prefix")
     return prefix
 
 

@@ -1,7 +1,7 @@
-"""Tries whether a store keeps the promise on which epochs rest: of two writers of one key, only one succeeds.
+"""Tests the store guarantee that epochs depend on: of two writers of one key, only one succeeds.
 
-A folder keeps it between hosts with hard links. Without them (SMB, Azure Files, FAT) it has only a lock, which holds within one
-kernel. So the first host marks such a folder as its own, and others are refused.
+In a folder, hard links provide this across hosts. Without them (SMB, Azure Files, FAT) there is only a lock, which
+works within one kernel. The first host therefore marks such a folder as its own, and other hosts are rejected.
 """
 
 from __future__ import annotations
@@ -39,16 +39,16 @@ def probe(store: ObjectStore) -> str:
     if isinstance(store, FilesystemStore):
         path = store.path("").rstrip("/")
         remove_old(Path(path).glob(".tmp-*"))
-        lacks = probe_folder(path)
-        admit_host(path, lacks)
-        return lacks
+        limitation = probe_folder(path)
+        admit_host(path, limitation)
+        return limitation
     if not isinstance(store, MemoryStore):
         _write_twice(store)
     return ""
 
 
 def _write_twice(store: ObjectStore) -> None:
-    """Write one key twice. Some servers ignore the condition of a write, and say yes.
+    """Write one key twice, to detect servers that silently ignore conditional writes.
 
     Raises:
         ConfigError: The second write succeeds.
@@ -70,7 +70,7 @@ def _write_twice(store: ObjectStore) -> None:
 
 
 def discard(store: ObjectStore, key: str) -> None:
-    """Delete a probe. No process fails to start because a few bytes stay."""
+    """Delete a probe object. A failure is only logged, since it must not prevent startup."""
     try:
         store.delete(key)
     except StoreError as error:
@@ -88,7 +88,7 @@ def probe_folder(path: str, system: SystemCalls | None = None) -> str:
     """
     system = system or SystemCalls()
     first, second, third = (system.temporary_name() for _ in range(3))
-    step, lacks = "create a file", ""
+    step, limitation = "create a file", ""
     try:
         with ExitStack() as stack:
 
@@ -103,7 +103,7 @@ def probe_folder(path: str, system: SystemCalls | None = None) -> str:
             file = system.create_file(first, one)
             try:
                 if not _raises(FileExistsError, lambda: system.close(system.create_file(first, other))):
-                    lacks = "creates one file twice"
+                    limitation = "creates one file twice"
                 step = "fsync a file"
                 system.sync(file)
             finally:
@@ -114,7 +114,7 @@ def probe_folder(path: str, system: SystemCalls | None = None) -> str:
             except OSError as error:
                 if error.errno not in NO_LINKS:
                     raise
-                lacks, step = "has no hard links", "lock a folder"
+                limitation, step = "has no hard links", "lock a folder"
                 system.lock(other)
             else:
                 if not _raises(FileExistsError, system.link, second, third, other):
@@ -125,14 +125,14 @@ def probe_folder(path: str, system: SystemCalls | None = None) -> str:
             system.sync(one)
     except OSError as error:
         cause = f"{errno.errorcode.get(error.errno or 0)}: {error.strerror}"
-        raise ConfigError("store", f"{path}: cannot {step}: {cause}; mend the disk, or use another store") from None
-    return lacks
+        raise ConfigError("store", f"{path}: cannot {step}: {cause}; repair the disk, or use another store") from None
+    return limitation
 
 
 def admit_host(path: str, lacks: str) -> None:
-    """Keep a folder that failed the probe to one host.
+    """Restrict a folder that failed the probe to a single host.
 
-    Each host marks first and looks then. So of two that start together at least one sees the other.
+    Each host writes its marker before checking for others, so of two concurrent hosts at least one sees the other.
 
     Args:
         path: The cluster's folder.
@@ -148,7 +148,7 @@ def admit_host(path: str, lacks: str) -> None:
         if new:
             mark.touch()
         others = {
-            each: each.name.removeprefix(_MARK).partition("@") for each in Path(path).glob(f"{_MARK}*") if each != mark
+            file: file.name.removeprefix(_MARK).partition("@") for file in Path(path).glob(f"{_MARK}*") if file != mark
         }
         # A restarted machine has its old name. Containers on one kernel have one boot id.
         boots = {boot, *(its_boot for its_name, _, its_boot in others.values() if its_name == name)} - {""}
@@ -158,8 +158,9 @@ def admit_host(path: str, lacks: str) -> None:
                     mark.unlink(missing_ok=True)
                 raise ConfigError(
                     "store",
-                    f"{path} {lacks or 'failed the probe elsewhere'}, so it is safe for one host only, and {its_name!a} uses it; "
-                    f"take a bucket or NFS, or remove {other} if that host has stopped for good",
+                    f"{path} {lacks or 'failed the probe elsewhere'}, so it is safe for one host only, "
+                    f"and {its_name!a} uses it; "
+                    f"use a bucket or NFS, or remove {other} if that host has stopped for good",
                 )
             if lacks and its_boot != boot:
                 other.unlink(missing_ok=True)

@@ -1,14 +1,14 @@
 """Puts that replace a damaged object under the same key.
 
-Each key can have only one content: packs and local snapshots are named by their digest, and only one manifest of an epoch is ever
-sealed. So other bytes under such a key are mostly damage, such as a torn write or a block that is an old one again. A create-only put
-would be refused for ever, and with it every later epoch whose state has not changed. An object that is whole and belongs to somebody else
-is not replaced: it is a conflict.
+Each key has only one valid content: packs and local snapshots are named by digest, and only one manifest per epoch is
+ever sealed. Different bytes under such a key usually mean corruption, such as a torn write or a stale block. A
+create-only put would then fail forever, as would every later epoch with the same state. An intact object from another
+cluster is not replaced; that is a conflict.
 
 `take_manifest_key` does the opposite: it makes sure that a sealed epoch never gets its manifest.
 
-The object is replaced in one step. If it were removed first, another process could repair it just before the removal and commit an epoch
-that names it. A crash after the removal would then leave this epoch without the object (P2).
+The object is replaced atomically. If it were removed first, another process could repair it just before the removal and
+commit an epoch that names it. A crash after the removal would then leave this epoch without the object (P2).
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def put_content(store: ObjectStore, key: str, data: bytes) -> PutResult:
     """Put a pack or local snapshot, and replace a damaged one.
 
     Raises:
-        ObjectConflict: These bytes do not fit the key.
+        ObjectConflict: These bytes do not match the key.
         StoreError: As `ObjectStore.put`; or the new object is damaged, too. Another attempt may succeed.
     """
     return _put(store, key, data, lambda found: not _is_named(found, key) and _is_named(data, key))
@@ -45,8 +45,8 @@ def put_manifest(store: ObjectStore, key: str, data: bytes) -> PutResult:
     """Put the manifest that the ledger has sealed.
 
     Raises:
-        ObjectConflict: A whole manifest of other members lies there: the store is another cluster's, or of an earlier one of
-            this name. Or the epoch was forsaken (`take_manifest_key`).
+        ObjectConflict: The key holds an intact manifest of another cluster (possibly an earlier one with this name),
+            or the epoch was abandoned (`take_manifest_key`).
         StoreError: As `put_content`.
     """
     return _put(store, key, data, lambda found: _manifest_damaged(found, data))
@@ -57,13 +57,13 @@ def take_manifest_key(
 ) -> bool:
     """Put a tombstone under the key of a sealed epoch's manifest, unless the manifest is there.
 
-    An earlier leader may still have the manifest's bytes, and put them at any time. Puts are create-only, so the store refuses one of
-    the two.
+    An earlier leader may still have the manifest's bytes, and put them at any time. Puts are create-only, so the store
+    refuses one of the two.
 
     Args:
-        store: The cluster's.
+        store: The cluster's store.
         epoch: Sealed, and not known to be committed.
-        cluster: Its name.
+        cluster: The cluster's name.
         sealed: Digest of its manifest.
         snapshots: Participant -> digest of its local snapshot; tells a damaged manifest of this epoch from another's.
 
@@ -74,28 +74,28 @@ def take_manifest_key(
         StoreError: Nothing is certain; another attempt may succeed.
     """
     key = manifest_key(epoch)
-    stone = tombstone(cluster, epoch, sealed)
+    tombstone_data = tombstone(cluster, epoch, sealed)
     try:
-        store.put(key, stone)
+        store.put(key, tombstone_data)
     except ObjectConflict:
         pass
     else:
         return True
     try:
-        found = store.get(key, size_max=MANIFEST_BYTES_MAX)
+        stored = store.get(key, size_max=MANIFEST_BYTES_MAX)
     except ObjectCorrupt:
-        found = b""  # larger than a manifest may be
+        stored = b""  # larger than a manifest may be
         if store.size(key) <= MANIFEST_BYTES_MAX:
             raise
     else:
-        # A failed read must not cost a manifest that is there. This put succeeds if these very bytes are there.
-        store.put(key, found)
-    if digest(found) == sealed:
+        # Confirm the read, so that a bad one cannot destroy a manifest: this put succeeds only for identical bytes.
+        store.put(key, stored)
+    if digest(stored) == sealed:
         return False
-    if _may_be_replaced(found, epoch, snapshots):
-        log.warning("%s is damaged and cannot be mended: the epoch is forsaken", key)
-        store.replace(key, stone)
-        store.put(key, stone)
+    if _may_be_replaced(stored, epoch, snapshots):
+        log.warning("%s is damaged and cannot be repaired: the epoch is abandoned", key)
+        store.replace(key, tombstone_data)
+        store.put(key, tombstone_data)
     return True
 
 
@@ -104,25 +104,25 @@ def _put(store: ObjectStore, key: str, data: bytes, damaged: Callable[[bytes], b
         return store.put(key, data)
     except ObjectConflict:
         try:
-            found = store.get(key, size_max=max(len(data), MANIFEST_BYTES_MAX))
+            stored = store.get(key, size_max=max(len(data), MANIFEST_BYTES_MAX))
         except ObjectMissing:
             return store.put(key, data)  # another process repairs it at this moment
         except ObjectCorrupt:
-            found = b""  # larger than anything that may lie there
-        stone = decode_tombstone(found)
-        if stone is not None and key == manifest_key(stone.epoch):
+            stored = b""  # larger than anything that may lie there
+        stored_tombstone = decode_tombstone(stored)
+        if stored_tombstone is not None and key == manifest_key(stored_tombstone.epoch):
             raise ObjectConflict(
-                "put", key, f"epoch {stone.epoch} was forsaken: it gets no manifest any more"
+                "put", key, f"epoch {stored_tombstone.epoch} was abandoned, so its manifest cannot be written"
             ) from None
-        if not damaged(found):
+        if not damaged(stored):
             raise
-        log.warning("%s is damaged (%s, %d bytes): written anew", key, digest(found)[:19], len(found))
+        log.warning("%s is damaged (%s, %d bytes): rewriting it", key, digest(stored)[:19], len(stored))
         store.replace(key, data)
         try:
-            store.put(key, data)  # finds a store that said yes and did nothing
+            store.put(key, data)  # detects a store that silently ignored the replacement
         except ObjectConflict as conflict:
             # It was damaged again at once, or another process was faster. The next attempt will see which.
-            raise StoreError("put", key, f"it was written anew, and still {conflict.reason}") from conflict
+            raise StoreError("put", key, f"it was rewritten, and still {conflict.reason}") from conflict
         return PutResult.CREATED
 
 
@@ -131,39 +131,39 @@ def _is_named(data: bytes, key: str) -> bool:
     return key in (pack_key(digest(data)), snapshot_key(digest(data)))
 
 
-def _manifest_damaged(found: bytes, wanted: bytes) -> bool:
-    """Whether these bytes may be replaced: they are no whole manifest of another cluster for the same epoch."""
+def _manifest_damaged(stored: bytes, wanted: bytes) -> bool:
+    """Whether the stored bytes may be replaced, because they are not another cluster's intact manifest."""
     # Imported here, because it is rarely needed and not small.
     from protocol.epochs.documents import decode_manifest
 
     ours = decode_manifest(wanted)
-    return _may_be_replaced(found, ours.epoch, _snapshots(ours), ours)
+    return _may_be_replaced(stored, ours.epoch, _snapshots(ours), ours)
 
 
 def _snapshots(manifest: Manifest) -> dict[str, str]:
     return {member.participant: member.snapshot for member in manifest.members}
 
 
-def _may_be_replaced(found: bytes, epoch: int, snapshots: Mapping[str, str], ours: Manifest | None = None) -> bool:
-    """Whether these bytes may be replaced: they are no whole manifest with other local snapshots.
+def _may_be_replaced(stored: bytes, epoch: int, snapshots: Mapping[str, str], ours: Manifest | None = None) -> bool:
+    """Whether the stored bytes may be replaced, because they are not an intact manifest of other snapshots.
 
-    A manifest with our local snapshots is ours. If any other byte of it is wrong, it is damaged. If the damage is in the digest of a
-    local snapshot, the Merkle root does not fit; an outline then still has our `Manifest.parts`.
+    A manifest with our local snapshots is ours. If any other byte of it is wrong, it is damaged. If the damage is in
+    the digest of a local snapshot, the Merkle root does not fit; an outline then still has our `Manifest.parts`.
     """
     from protocol.epochs.documents import decode_manifest, merkle_root
     from protocol.epochs.outlines import parts_check
 
-    stone = decode_tombstone(found)
-    if stone is not None:
-        return stone.epoch != epoch
+    stored_tombstone = decode_tombstone(stored)
+    if stored_tombstone is not None:
+        return stored_tombstone.epoch != epoch
     try:
-        theirs = decode_manifest(found)
+        theirs = decode_manifest(stored)
     except ObjectCorrupt:
         return True
     except UnsupportedVersion:
         return False
     if theirs.epoch != epoch:
-        return True  # a block that is an old one again: nobody writes this under this key
+        return True  # a stale disk block: nobody writes this under this key
     if ours is not None and ours.table and theirs.parts:
         return theirs.table == ours.table or theirs.parts == ours.parts
     if theirs.parts:

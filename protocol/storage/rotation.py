@@ -1,4 +1,4 @@
-"""Turns the encryption of a store on, and brings its objects to the newest key. Each step is safe to repeat after a crash."""
+"""Enables store encryption and re-encrypts objects with the newest key. Safe to repeat after a crash."""
 
 from __future__ import annotations
 
@@ -31,13 +31,13 @@ class Rewritten:
     rewritten: int = 0
     unchanged: int = 0
     damaged: list[str] = field(default_factory=list)
-    """They stay as they are."""
+    """Keys of corrupt objects, which are left unchanged."""
 
 
 def encrypt_store(
     store: ObjectStore, keyring: Path, progress: Callable[[Rewritten], None] = lambda _: None
 ) -> Rewritten:
-    """Make the keyring's newest key that of a store, and of every object in it.
+    """Encrypt the store, and every object in it, with the keyring's newest key.
 
     Args:
         store: As `protocol.storage.connect` gives it.
@@ -54,6 +54,7 @@ def encrypt_store(
         raise ConfigError("store", f"{store.url} cannot replace an object in one step; encrypt a copy in a folder")
     described = msgspec.json.decode(store.get(FORMAT_KEY, size_max=4 * KIB))
     if described.get("key"):
+        # Raises if the keyring lacks the store's current key.
         EncryptedStore(store, keyring)
     elif not keyring.exists():
         add_key(keyring)
@@ -78,8 +79,8 @@ def _rewrite(store: EncryptedStore, key: str, done: Rewritten) -> None:
         done.unchanged += 1
         return
     data = store.get(key, size_max=max(PACK_OBJECT_BYTES_MAX, SNAPSHOT_OBJECT_BYTES_MAX))
-    # One bad read must not become the object. The keys of the others end with their digests, as that of a pack does.
+    # Verify before rewriting, or a bad read would become permanent. All keys but the ledger's end with a digest.
     if key != LEDGER_KEY and not is_pack(data, DIGEST_PREFIX + key.replace("-", "/").rpartition("/")[2]):
-        raise ObjectCorrupt("get", key, "its bytes are not those of its name")
+        raise ObjectCorrupt("get", key, "its checksum does not match its name")
     store.replace(key, data)
     done.rewritten += 1

@@ -54,12 +54,12 @@ class SystemCalls:
         group = _group_rights(folder)
         os.mkdir(name, 0o700 | group, dir_fd=folder)
         if group:
-            made = self.open_folder(name, folder)
+            created = self.open_folder(name, folder)
             try:
-                if os.fstat(made).st_mode & group != group:
-                    os.fchmod(made, 0o700 | group)
+                if os.fstat(created).st_mode & group != group:
+                    os.fchmod(created, 0o700 | group)
             finally:
-                os.close(made)
+                os.close(created)
 
     def write(self, descriptor: int, data: memoryview) -> int:
         """Bytes written, maybe fewer than given."""
@@ -79,11 +79,11 @@ class SystemCalls:
         sync_file(descriptor)
 
     def link(self, source: str, target: str, folder: int) -> None:
-        """A second name, create-only (EEXIST)."""
+        """Create a hard link. Fails with EEXIST if the target exists."""
         os.link(source, target, src_dir_fd=folder, dst_dir_fd=folder, follow_symlinks=False)
 
     def rename(self, source: str, target: str, folder: int) -> None:
-        """Another name; replaces what has it."""
+        """Rename a file, replacing the target."""
         os.rename(source, target, src_dir_fd=folder, dst_dir_fd=folder)
 
     def lock(self, descriptor: int) -> None:
@@ -92,26 +92,26 @@ class SystemCalls:
         fcntl.flock(descriptor, fcntl.LOCK_EX)
 
     def unlink(self, name: str, folder: int) -> None:
-        """Take a name away."""
+        """Remove a directory entry."""
         os.unlink(name, dir_fd=folder)
 
     def status(self, descriptor: int) -> os.stat_result:
-        """What a descriptor is."""
+        """Return the descriptor's ``fstat``."""
         return os.fstat(descriptor)
 
     def names(self, descriptor: int) -> list[tuple[str, bool]]:
         """Names in a folder, and whether each is a folder. Links and devices are left out."""
-        found: list[tuple[str, bool]] = []
+        names: list[tuple[str, bool]] = []
         with os.scandir(descriptor) as entries:
             for entry in entries:
                 if entry.is_dir(follow_symlinks=False):
-                    found.append((entry.name, True))
+                    names.append((entry.name, True))
                 elif entry.is_file(follow_symlinks=False):
-                    found.append((entry.name, False))
-        return found
+                    names.append((entry.name, False))
+        return names
 
     def close(self, descriptor: int) -> None:
-        """Give a descriptor back."""
+        """Close a descriptor."""
         os.close(descriptor)
 
     def temporary_name(self) -> str:
@@ -120,6 +120,6 @@ class SystemCalls:
 
 
 def _group_rights(folder: int) -> int:
-    """What a folder passes on. One with the setgid bit is shared with its group, so processes need no setting to agree on."""
+    """Return the group permissions for new entries. A setgid folder counts as shared, so no setting is needed."""
     mode = os.fstat(folder).st_mode
     return mode & (stat.S_ISGID | stat.S_IRWXG) if mode & stat.S_ISGID and mode & stat.S_IRWXG else 0

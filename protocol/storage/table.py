@@ -4,7 +4,7 @@ Rules:
     * Each operation is one statement. So a host that freezes holds no lock, and a pooler may be in between.
     * A put of bytes that are there already commits, too. They may come from an attempt that no standby has confirmed.
     * A write or a delete that failed may still take effect later. Its error says ``definite=False``.
-    * Writes share one connection. So the look at a fence never waits behind the packs of an epoch.
+    * Writes share one connection. A fence check thus never waits behind the packs of an epoch.
 """
 
 from __future__ import annotations
@@ -41,7 +41,8 @@ ALTER TABLE {TABLE} ALTER data SET STORAGE EXTERNAL""",
 )
 _FOUND: Final = f"""
 SELECT {UNSAFE}, current_schema()::text,
-  (SELECT nspname::text FROM pg_class JOIN pg_namespace AS n ON n.oid = relnamespace WHERE pg_class.oid = to_regclass('{TABLE}'))"""
+  (SELECT nspname::text FROM pg_class JOIN pg_namespace AS n ON n.oid = relnamespace \
+WHERE pg_class.oid = to_regclass('{TABLE}'))"""
 _ROW: Final = "cluster = %(cluster)s AND key = %(key)s"
 _UPSERT: Final = (
     f"INSERT INTO {TABLE} AS there VALUES (%(cluster)s, %(key)s, %(data)b) ON CONFLICT (cluster, key) DO UPDATE"
@@ -51,7 +52,8 @@ _REPLACE: Final = f"{_UPSERT} SET data = excluded.data"
 _DELETE: Final = f"DELETE FROM {TABLE} WHERE {_ROW}"
 _READ: Final = f"""
 SELECT pg_is_in_recovery(), length(data),
-  CASE WHEN length(data) BETWEEN %(least)s AND %(most)s THEN substr(data, %(offset)s::integer + 1, %(length)s::integer) END
+  CASE WHEN length(data) BETWEEN %(least)s AND %(most)s \
+THEN substr(data, %(offset)s::integer + 1, %(length)s::integer) END
 FROM (SELECT) AS one LEFT JOIN {TABLE} ON {_ROW}"""
 _PAGE_KEYS: Final = 5000
 _LIST: Final = f"""
@@ -62,15 +64,15 @@ _SIZES: Final = f"""
 SELECT coalesce(sum(length(data)), 0), pg_total_relation_size('{TABLE}'),
   current_setting('autovacuum')::boolean AND current_setting('track_counts')::boolean FROM {TABLE}"""
 BUCKET_DUE_BYTES: Final = 10 * 1024 * MIB
-"""Each byte of a table also goes through the server's log, to its standbys, and into each dump."""
+"""Size above which a bucket is advised: table data also goes through the WAL, to standbys, and into every dump."""
 SLACK_BYTES: Final = 1024 * MIB
-"""A table may take so much more than twice its objects before `doctor` asks what holds the vacuum up."""
+"""Bloat allowed beyond twice the live size before `doctor` warns that vacuum may be blocked."""
 _BEYOND: Final = 2**30 - 1
-"""No value of PostgreSQL has so many bytes."""
+"""Larger than any PostgreSQL value."""
 
 
 class _Connections(Pool):
-    """Those of all stores of a process with one URL."""
+    """The connection pool shared by a process's stores with the same URL."""
 
     def __init__(self, url: str, *, writable: bool) -> None:
         super().__init__(url, setting="store", tables=[TABLE], size=2, reads_only=not writable)
@@ -94,18 +96,19 @@ class TableStore:
         self._given_url = url
         self.url, self.cluster = without_secrets(url), cluster
         self.distant = DistantReads()
-        unsafe, first, found = self._pool.run(_FOUND)[0]
-        if not writable and found is None:
+        unsafe, first, table_schema = self._pool.run(_FOUND)[0]
+        if not writable and table_schema is None:
             raise ConfigError("store", f"{self.url} has no table {TABLE}: no epoch was ever written there")
         if writable and unsafe:
             raise ConfigError("store", f"{self.url}: {loses_commits(unsafe)}")
-        if writable and found not in {None, first}:
-            # A new table would hide that one. To use it could make one cluster of two that were meant to be apart.
-            which = f"{TABLE} is in the schema {found}, but {first} comes first in the search_path"
+        if writable and table_schema not in {None, first}:
+            # A new table would shadow the existing one, and using that could merge two separate clusters.
+            which = f"{TABLE} is in the schema {table_schema}, but {first} comes first in the search_path"
             raise ConfigError(
-                "store", f"{self.url}: {which}; add ?schema={found} to go on, or ?schema={first} to begin anew"
+                "store",
+                f"{self.url}: {which}; add ?schema={table_schema} to use it, or ?schema={first} to start a new store",
             )
-        if found is None:
+        if table_schema is None:
             self._pool.run(_SCHEMA)
 
     def put(self, key: str, data: bytes) -> PutResult:
@@ -118,7 +121,7 @@ class TableStore:
         return PutResult.CREATED if rows[0][0] else PutResult.ALREADY_THERE
 
     def replace(self, key: str, data: bytes) -> None:
-        """Replace an object in one step."""
+        """Replace an object atomically."""
         with self._writing("replace", key, len(data)):
             self._pool.run_once(_REPLACE, cluster=self.cluster, key=key, data=data)
 
@@ -155,31 +158,34 @@ class TableStore:
 
     def list_sizes(self, prefix: str) -> Iterator[tuple[str, int]]:
         """As `list`, with each object's bytes."""
-        start, found = check_prefix(prefix), dict[str, int]()
+        start, objects = check_prefix(prefix), dict[str, int]()
         while True:
             # "~" sorts behind all characters of keys, and " " before them.
             keys, sizes = self._ask("list", prefix, _LIST, start=start, end=f"{prefix}~", most=_PAGE_KEYS)
-            found.update(zip(keys or (), sizes or (), strict=True))
+            objects.update(zip(keys or (), sizes or (), strict=True))
             if len(keys or ()) < _PAGE_KEYS:
-                return iter(found.items())
+                return iter(objects.items())
             start = f"{keys[-1]} "
 
     def judged_size(self) -> tuple[bool, str, str]:
-        """Whether a table is still the right place, what was found, and what to do."""
+        """Check the table's size. Return whether it is acceptable, a description, and a remedy."""
         live, on_disk, vacuums = self._pool.run(_SIZES)[0]
-        found = f"{TABLE} has {live // MIB:,} MiB of objects, and takes {on_disk // MIB:,} MiB"
+        summary = f"{TABLE} has {live // MIB:,} MiB of objects, and takes {on_disk // MIB:,} MiB"
         if live > BUCKET_DUE_BYTES:
-            return False, found, "a bucket is due: `cleancut store move s3://BUCKET/PREFIX`; or keep fewer epochs"
+            return False, summary, "move to a bucket: `cleancut store move s3://BUCKET/PREFIX`; or keep fewer epochs"
         if not vacuums:
             return (
                 False,
-                f"{found}; the server does not vacuum",
+                f"{summary}; the server does not vacuum",
                 "set autovacuum=on and track_counts=on, or it only grows",
             )
         if on_disk > 2 * live + SLACK_BYTES:
-            held = "an old transaction or a replication slot may hold the vacuum up. If none does, and it still grows, a bucket is due"
-            return False, found, f"{held}. VACUUM FULL {TABLE} gives the room back while no worker runs"
-        return True, f"{found}; a bucket is due at {BUCKET_DUE_BYTES // MIB:,} MiB", ""
+            held = (
+                "an old transaction or a replication slot may be blocking vacuum. If not, and it still grows, "
+                "move to a bucket"
+            )
+            return False, summary, f"{held}. VACUUM FULL {TABLE} reclaims the space while no worker runs"
+        return True, f"{summary}; move to a bucket at {BUCKET_DUE_BYTES // MIB:,} MiB", ""
 
     def _read(self, key: str, **numbers: int) -> tuple[int, bytes | None]:
         """The object's size; and the range, if that size is between ``least`` and ``most``."""

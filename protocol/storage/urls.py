@@ -1,4 +1,4 @@
-"""What the setting `store` names: a folder, a bucket, a database, or a store of another package."""
+"""Parses the `store` setting: a folder, a bucket, a database, or a plugin store."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _BUCKET: Final = re.compile(r"\w+://([A-Za-z0-9][\w.-]*)((?:/[\w=+-][\w.=+-]*)*)
 
 
 def shown(url: str) -> str:
-    """The URL for messages and files. Only that of a database may have a password."""
+    """Return the URL without its password. Only database URLs can have one."""
     return without_secrets(url) if names_table(url) else url
 
 
@@ -81,7 +81,7 @@ def bucket_of(url: str) -> tuple[str, str]:
 
 
 def has_plugin(url: str) -> bool:
-    """Whether another package has taken this URL of a database. Its store comes first, since it may have the cluster's epochs."""
+    """Whether a plugin handles this database URL. It takes precedence, since it may hold the cluster's epochs."""
     if set(url) & set("@?#"):
         return False  # no package is given such a URL
     from importlib.metadata import entry_points
@@ -99,7 +99,7 @@ def plugin_of(url: str) -> EntryPoint:
 
     scheme, installed = url.partition(":")[0], entry_points(group=ENTRY_POINTS)
     if scheme not in installed.names:
-        known = ", ".join(f"{each}://" for each in (*BUCKET_EXTRAS, *sorted(installed.names)))
+        known = ", ".join(f"{name}://" for name in (*BUCKET_EXTRAS, *sorted(installed.names)))
         raise ConfigError(
             "store", f"{url}: unknown scheme {scheme!r}; use a folder or {known}, or install a package that adds it"
         )
@@ -137,7 +137,7 @@ def is_same_store(one: str, other: str) -> bool:
 
 
 def store_beside(database: str, url: str) -> str:
-    """A fleet's store as its row names it to all workers; "": the table in its database. Raises as `check_kept`."""
+    """Return the store URL for the cluster's row; "" means the database itself. Raises like `check_kept`."""
     if is_same_store(database, url):
         return ""
     check_kept(url)

@@ -1,8 +1,8 @@
 """Sockets and locks that a forked child must not keep.
 
-A child of `os.fork` or `multiprocessing` has copies of all descriptors. While it lives, a dead parent's ports and locks would
-stay taken, and its connections would look open. So in the child ours are replaced with the null device. They are not closed,
-because objects in the child still have their numbers. The program's own descriptors stay as they are.
+A child of `os.fork` or `multiprocessing` has copies of all descriptors. While it lives, a dead parent's ports and locks
+would stay taken, and its connections would look open. So in the child ours are replaced with the null device. They are
+not closed, because objects in the child still have their numbers. The program's own descriptors stay as they are.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 FINDERS: Final[list[Callable[[list[int]], list[int]]]] = []
-"""Called in the child with our descriptors. They name further ones, such as connections that a listening socket has accepted."""
+"""Called in the child with our descriptors, to find related ones such as a listener's accepted connections."""
 _ours: Final[dict[int, tuple[int, int]]] = {}
 """Descriptor -> device and inode. They tell whether the number is in use for something else by now."""
 _MARK: Final = os.O_APPEND
-"""On macOS every TCP socket has inode 0. There ours get this flag, which means nothing to a socket, so no program sets it."""
+"""Tags our sockets on macOS, where all TCP sockets have inode 0. Sockets ignore this flag, so no program sets it."""
 
 
 def keep_from_children(descriptor: int) -> None:
@@ -34,17 +34,17 @@ def keep_from_children(descriptor: int) -> None:
 
 def _identity(descriptor: int) -> tuple[int, int]:
     try:
-        found = os.fstat(descriptor)
-        return found.st_dev, found.st_ino or fcntl.fcntl(descriptor, fcntl.F_GETFL) & _MARK
+        status = os.fstat(descriptor)
+        return status.st_dev, status.st_ino or fcntl.fcntl(descriptor, fcntl.F_GETFL) & _MARK
     except OSError:  # it is closed
         return (-1, -1)
 
 
 def _drop() -> None:
-    ours = [each for each, identity in _ours.items() if _identity(each) == identity]
+    ours = [fd for fd, identity in _ours.items() if _identity(fd) == identity]
     _ours.clear()
     if ours:
-        ours += [each for find in FINDERS for each in find(ours)]
+        ours += [fd for find in FINDERS for fd in find(ours)]
         null = os.open(os.devnull, os.O_RDWR)
         for descriptor in ours:
             os.dup2(null, descriptor, inheritable=False)

@@ -1,8 +1,8 @@
-"""Lets writes to a process's own files wait while the disk is full or fails. To their callers, it is only a slow disk.
+"""Makes local writes wait while the disk is full or failing. Callers only see a slow disk.
 
-`DiskSpace.call` repeats one system call that has done nothing if it fails: open, write, mkdir, link or rename. An fsync is never
-repeated: the kernel may have dropped the pages, and the next one would "succeed" (I18). So `DiskSpace.anew` repeats a whole write,
-from memory and into a new file.
+`DiskSpace.call` repeats one system call that has done nothing if it fails: open, write, mkdir, link or rename. An fsync
+is never repeated: the kernel may have dropped the pages, and the next one would "succeed" (I18). So `DiskSpace.anew`
+repeats a whole write, from memory and into a new file.
 """
 
 from __future__ import annotations
@@ -25,18 +25,18 @@ log = logging.getLogger("cleancut.disk")
 
 T = TypeVar("T")
 
-WAY_OUT: Final = "free some space or inodes there, or mend the disk; it then goes on by itself"
+WAY_OUT: Final = "free some space or inodes there, or repair the disk; writing then resumes automatically"
 SERVER_AWAY: Final = "EHOSTDOWN"
-"""The `StoreError.errno_name` of a database that may come back."""
+"""The `StoreError.errno_name` for a temporarily unavailable database."""
 SERVER_OLDER: Final = "ESTALE"
-"""That of one that has come back without commits that it had confirmed."""
+"""The `StoreError.errno_name` for a database that came back without commits it had confirmed."""
 _FULL: Final = frozenset({"ENOSPC", "EDQUOT"})
 _MAY_PASS: Final = _FULL | {"EIO", "EROFS", "EACCES"}
 _START_RETRY_SECONDS: Final = 1.0
 
 
 class DiskSpace:
-    """The writes of one participant or coordinator. Any thread may use it.
+    """Retries the writes of one participant or coordinator. Thread-safe.
 
     Args:
         before_retry: Called by the thread that waits, right before each further attempt.
@@ -44,16 +44,16 @@ class DiskSpace:
 
     def __init__(self, before_retry: Callable[[], None] = lambda: None) -> None:
         self.may_wait = False
-        """False: a fault is an error, also for writes that wait already. So no end hangs."""
+        """If false, disk faults are raised, even for writes that are already waiting, so that shutdown cannot hang."""
         self.given_up: Callable[[], bool] | None = None
-        """Ends a wait in the same way."""
+        """If set and it returns true, waiting stops as if `may_wait` were false."""
         self.pause_seconds = FULL_DISK_RETRY_SECONDS
         self._before_retry = before_retry
         self._waiting: dict[object, str] = {}
 
     @property
     def lacking(self) -> str:
-        """Why a write waits now; "": none does."""
+        """Why a write is currently waiting; empty if none is."""
         return next(iter(self._waiting.copy().values()), "") if self._waiting else ""
 
     def call(self, folder: Path, system_call: Callable[[], T]) -> T:
@@ -61,11 +61,11 @@ class DiskSpace:
         return self._repeat(folder, system_call, _FULL)
 
     def anew(self, folder: Path | str, attempt: Callable[[], T]) -> T:
-        """Make attempts until the disk works. None may rely on what a failed one wrote. Blocks, and raises as the attempt does."""
+        """Retry a whole write until the disk works. An attempt must not rely on a failed one's data. Blocks."""
         return self._repeat(folder, attempt, _MAY_PASS)
 
     def write(self, folder: Path, descriptor: int, data: bytes, at: int | None = None) -> None:
-        """Write all of `data`, at this offset if there is one. After a wait it goes on with the first byte that the file has not taken."""
+        """Write all of `data`, optionally at an offset. After a wait, resume at the first unwritten byte."""
         done = 0
         while done < len(data):
             rest = memoryview(data)[done:] if done else data
@@ -108,7 +108,7 @@ class DiskSpace:
         if self.given_up is not None and self.given_up():
             self.may_wait = False
         if not self.may_wait:
-            log.warning("%s still cannot be written at the end; what waited was not acknowledged", folder)
+            log.warning("%s still cannot be written at shutdown; the pending writes were not acknowledged", folder)
         return self.may_wait
 
 
@@ -119,10 +119,12 @@ async def start_with_room(
     *,
     meanwhile: tuple[type[Exception], ...] = (),
 ) -> T:
-    """Repeat a part of a process's start while a disk is full or its database is away. Other faults are errors: most are wrong settings.
+    """Retry a startup step while the disk is full or the database is unavailable.
+
+    Other errors are raised, since most are configuration mistakes.
 
     Args:
-        sleep: That of the event loop.
+        sleep: The event loop's sleep function.
         attempt: Leaves nothing open if it fails.
         given_up: Whether the process is to end.
         meanwhile: Errors that do not end a wait once it has begun.
@@ -132,16 +134,16 @@ async def start_with_room(
         try:
             return await attempt()
         except (SnapshotError, OSError) as error:
-            away = isinstance(error, StoreError) and error.errno_name == SERVER_AWAY
-            if given_up() or not (away or lacks_room(error) or (waits and isinstance(error, meanwhile))):
+            unavailable = isinstance(error, StoreError) and error.errno_name == SERVER_AWAY
+            if given_up() or not (unavailable or lacks_room(error) or (waits and isinstance(error, meanwhile))):
                 raise
             if not waits:
-                what = (
-                    "database is away, and the start waits for it"
-                    if away
-                    else "disk is full, and the start waits until there is room"
+                problem = (
+                    "database is unavailable, and startup is waiting for it"
+                    if unavailable
+                    else "disk is full, and startup is waiting for free space"
                 )
-                log.warning("the %s: %s", what, error)
+                log.warning("the %s: %s", problem, error)
             waits = True
         await sleep(_START_RETRY_SECONDS)
 

@@ -1,7 +1,7 @@
-"""Named points of the drivers at which tests make a process die, fail or be slow.
+"""Failpoints: named places in the drivers where tests can crash, fail or delay a process.
 
-In production a point is a look-up in a dict that is empty. Points are armed by the environment alone, and only where both
-variables agree::
+In production a point is a look-up in a dict that is empty. Points are armed by the environment alone, and only where
+both variables agree::
 
     CLEANCUT_ALLOW_FAILPOINTS=1
     CLEANCUT_FAILPOINTS="report.before_send=exit@2; pack.before_put=sleep:2000; manifest.before_put=error:ENOSPC@1"
@@ -9,17 +9,18 @@ variables agree::
 ===============  ======================================================================================================
 action           what happens at the point
 ===============  ======================================================================================================
-``exit``         the process ends at once, as by ``kill -9``: no handler, no flush, no farewell; its exit code is 137
+``exit``         the process ends at once, as by ``kill -9``: no handlers and no flush; its exit code is 137
 ``error:ERRNO``  `OSError` with that errno (`fp`), or the `StoreError` that a store would make of it (`fp_store`)
 ``sleep:MS``     the calling thread sleeps: at a point on the event loop the whole loop does
 ===============  ======================================================================================================
 
-``@N`` after an action: only when the point is passed for the N-th time. ``?FILE``: only when `FILE` is there. The process that
-removes the file acts. So a test chooses the moment, and of several processes with the same environment only one acts.
+``@N`` after an action: only when the point is passed for the N-th time. ``?FILE``: only when `FILE` is there. The
+process that removes the file acts. So a test chooses the moment, and of several processes with the same environment
+only one acts.
 
-A point that acts says so first, in one line on standard error (``failpoint report.before_send: exit (passed 2 times)``). By this
-line a test proves that its fault happened. A process that listens beyond loopback refuses to start with points armed
-(T25). Machines never call these: crash points lie between their events.
+A point that acts says so first, in one line on standard error (``failpoint report.before_send: exit (passed 2
+times)``). By this line a test proves that its fault happened. A process that listens beyond loopback refuses to start
+with points armed (T25). Machines never call these: crash points lie between their events.
 """
 
 from __future__ import annotations
@@ -60,15 +61,19 @@ POINTS: Final[Mapping[str, str]] = {
     "log.before_rotate": "A batch is about to be written as the first of a new segment.",
     "log.after_rotate": "A new segment is durable, with its first batch and under its name; nobody has been told.",
     "log.before_truncate": "A segment is about to be replaced by one without the records that are dropped.",
-    "turns.before_replay": "The log of turns is about to be applied to agents as its base has them.",
-    "turns.base_written": "The log of turns is to be applied to a newer epoch; what that covers is about to be deleted.",
+    "turns.before_replay": "The turn log is about to be replayed on top of its base.",
+    "turns.base_written": "The turn log has a newer epoch as its base; the records it covers are about to be deleted.",
     # Participant: outputs and outside input.
     "output.before_deliver": "Released outputs are about to be given to their sink.",
     "output.after_deliver": "A sink has taken outputs for good; the outbox does not know.",
     "sink.file_written": "Lines are in a sink's file, not synced, and its index does not know. In a thread.",
     "sink.file_synced": "Lines are durable in a sink's file, and its index does not know. In a thread.",
-    "sink.file_indexed": "The index of a sink's file knows of the new lines in a transaction that is not committed. In a thread.",
-    "sink.file_committed": "Lines and tokens of a batch are durable in a sink's file and index, and nobody knows. In a thread.",
+    "sink.file_indexed": (
+        "The index of a sink's file knows of the new lines in a transaction that is not committed. In a thread."
+    ),
+    "sink.file_committed": (
+        "Lines and tokens of a batch are durable in a sink's file and index, and nobody knows. In a thread."
+    ),
     "sink.before_commit": "Rows and tokens of a batch are in a transaction that is not committed. In a thread.",
     "sink.after_commit": "Rows and tokens of a batch are committed, and nobody knows. In a thread.",
     "input.durable": "Inputs are durable in the log; no client has been told.",
@@ -80,8 +85,8 @@ POINTS: Final[Mapping[str, str]] = {
     "effect.recorded": "A step's end is in the ledger; its turn does not know it.",
     # Coordinator that leads, in the order of an epoch.
     "start.before_propose": "An epoch is about to be proposed to the ledger.",
-    "start.applied": "The entry that starts an epoch is in the ledger; no order has left.",
-    "order.sent": "A start order has been handed to one participant's socket.",
+    "start.applied": "The entry that starts an epoch is in the ledger; no command has been sent.",
+    "order.sent": "A start command has been handed to one participant's socket.",
     "reports.before_propose": "Reports have arrived and are about to be proposed.",
     "reports.applied": "A batch of reports is in the ledger; the leader has not acted on it.",
     "cut.before_assemble": "All reports are in the ledger; the objects are about to be read. In a thread.",
@@ -97,9 +102,11 @@ POINTS: Final[Mapping[str, str]] = {
     "abort.applied": "The abort is in the ledger and announced to nobody.",
     # Coordinator that leads, with a sealed epoch whose manifest cannot be made any more.
     "tombstone.before_put": "The key of a sealed epoch's manifest is about to be taken in the store. In a thread.",
-    "tombstone.after_put": "It is taken for good, or the manifest was found there; the ledger does not know. In a thread.",
-    "forsake.before_propose": "A sealed epoch is about to be proposed as forsaken.",
-    "forsake.applied": "A sealed epoch is forsaken in the ledger, and nobody has been told.",
+    "tombstone.after_put": (
+        "It is taken for good, or the manifest was found there; the ledger does not know. In a thread."
+    ),
+    "forsake.before_propose": "A sealed epoch is about to be proposed as abandoned.",
+    "forsake.applied": "A sealed epoch is abandoned in the ledger, and nobody has been told.",
     # Coordinator that leads, in the order of a collection.
     "retire.before_propose": "Garbage is marked; the ledger does not know.",
     "retire.applied": "Epochs are retired in the ledger; nothing is deleted.",
@@ -107,13 +114,13 @@ POINTS: Final[Mapping[str, str]] = {
     "collector.before_repack": "A pack is about to be replaced by a smaller one. In a thread.",
     # Coordinator that leads, in the order of a rollback.
     "rollback.before_propose": "A rollback is about to be proposed to the ledger.",
-    "rollback.applied": "The incarnation is in the ledger; no fence is raised, no order has left.",
+    "rollback.applied": "The incarnation is in the ledger; no fence is raised, no command has been sent.",
     "fence.before_raise": "A store or sink is about to be told the incarnation. In a thread.",
     "fence.after_raise": "It refuses what is older, and the ledger does not know. In a thread.",
-    "restore.sent": "A restore order has been handed to one participant's socket.",
+    "restore.sent": "A restore command has been handed to one participant's socket.",
     "restored.applied": "Acknowledgements are in the ledger; the leader has not acted on them.",
     # Participant, in the order of a rollback.
-    "restore.halted": "The restore order has come: no turn runs, nothing is on the disk of it.",
+    "restore.halted": "The restore command has arrived: no turn runs, and it is not yet recorded on disk.",
     "restore.before_read": "The epoch's manifest is about to be read. In a thread.",
     "restore.entered": "The incarnation is on the participant's disk; no state is loaded.",
     "restore.loaded": "State and in-flight messages are loaded; nobody knows.",
@@ -219,7 +226,7 @@ def arm_failpoints(environment: Mapping[str, str], hosts: Iterable[str]) -> None
 
 
 def disarm_failpoints() -> None:
-    """Back to production, for tests in one process."""
+    """Disarm all points, for in-process tests."""
     global _armed_text, _watcher  # noqa: PLW0603 - see above
     _armed.clear()
     _armed_text = ""
@@ -227,7 +234,7 @@ def disarm_failpoints() -> None:
 
 
 def watch_failpoints(watcher: Callable[[str], object]) -> None:
-    """Have `watcher` told of every point that is passed, for simulations; it may raise. `disarm_failpoints` ends it."""
+    """Call `watcher` at every point, until `disarm_failpoints`. For simulations; the watcher may raise."""
     global _watcher  # noqa: PLW0603 - one simulated world at a time in a process
     _watcher = watcher
     _armed.clear()
@@ -235,24 +242,24 @@ def watch_failpoints(watcher: Callable[[str], object]) -> None:
 
 
 def _parse(part: str) -> tuple[str, _Armed]:
-    found = _SETTING.match(part.strip())
-    if found is None:
+    match = _SETTING.match(part.strip())
+    if match is None:
         raise ConfigError(
             VARIABLE, f"{part.strip()!a} is not POINT=ACTION[@N][?FILE] with action exit, error:ERRNO or sleep:MS"
         )
-    point = found["point"]
+    point = match["point"]
     if point not in POINTS:
         raise ConfigError(VARIABLE, f"there is no point {point!a}; there are {', '.join(POINTS)}")
     number = 0
-    if found["errno"]:
-        number = getattr(errno, found["errno"], 0)
+    if match["errno"]:
+        number = getattr(errno, match["errno"], 0)
         if not isinstance(number, int) or number <= 0:
-            raise ConfigError(VARIABLE, f"{found['errno']} is no errno of this system")
-    sleep_ms = int(found["ms"] or 0)
+            raise ConfigError(VARIABLE, f"{match['errno']} is not an errno of this system")
+    sleep_ms = int(match["ms"] or 0)
     if sleep_ms > SLEEP_MS_MAX:
         raise ConfigError(VARIABLE, f"a sleep of {sleep_ms} ms; at most {SLEEP_MS_MAX}")
-    nth, ticket = int(found["nth"] or 0), (found["ticket"] or "").strip()
-    return point, _Armed(found["action"], number, sleep_ms, nth, ticket, itertools.count(1))
+    nth, ticket = int(match["nth"] or 0), (match["ticket"] or "").strip()
+    return point, _Armed(match["action"], number, sleep_ms, nth, ticket, itertools.count(1))
 
 
 def _pass(point: str, armed: _Armed) -> None:

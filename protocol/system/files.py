@@ -1,8 +1,8 @@
 """Durable files, for the logs of participants and the journals of coordinators.
 
-`Files` is an interface, so that simulations can use a disk that loses power. It promises what Linux promises. Every reader
-sees appended bytes at once, even after ``kill -9``. They survive a power loss only after `sync`. A file's name survives
-only after its folder is synced.
+`Files` is an interface, so that simulations can use a disk that loses power. It promises what Linux promises. Every
+reader sees appended bytes at once, even after ``kill -9``. They survive a power loss only after `sync`. A file's name
+survives only after its folder is synced.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ if TYPE_CHECKING:
 
 _NO_LINKS: Final = frozenset({errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK})
 _ZEROS_BYTES: Final = 32 << 10
-"""A file that may have zeros at its end grows by so many at once, if it is written in small pieces."""
+"""A file that gets small appends is preallocated with this many zeros at a time, which makes fsync faster."""
 _ZEROS_FROM_BYTES: Final = 2 * _ZEROS_BYTES
-"""Shorter files get none."""
+"""Shorter files are not preallocated."""
 _SMALL_BYTES: Final = 1 << 10
-"""Pieces are small if their mean is below this. Zeros double the bytes that are written, which only small pieces can afford."""
+"""Preallocate only if the mean append is below this size, because the zeros double the bytes written."""
 
 
 class Files(Protocol):
@@ -65,13 +65,14 @@ class Files(Protocol):
         ...
 
     def rename(self, name: str, to: str) -> None:
-        """Put a file in the place of another one. That is not durable before the next `remove`, which may name no file."""
+        """Rename a file over another. Durable only after the next `remove`, which may be given no names."""
         ...
 
     def append(self, name: str, data: bytes, at: int | None = None) -> None:
         """Write all of `data` at the end of a file. It is not durable before `sync`.
 
-        With `at`, the caller says where that end is, and allows zeros behind it. A sync is quicker if the file has not grown.
+        With `at`, the caller supplies the logical end and allows zero padding after it. A sync is faster if the file
+        has not grown.
 
         It never creates the file. If somebody has deleted a log, that is an error: a new file would have no header.
         """
@@ -111,12 +112,12 @@ class FolderFiles:
         self._open: dict[str, int] = {}
         self._zeros_until: dict[str, int] = {}
         self._end = self._mean_bytes = 0
-        """Where the last piece has ended, and by how much the file has lately grown from one to the next. Others may write, too."""
+        """End of the last append, and the moving average of growth between appends (including other writers')."""
         self.where = str(folder)
 
     @classmethod
     def made(cls, folder: Path, space: DiskSpace | None = None) -> Self:
-        """The files of a folder that is made first if it is missing."""
+        """Open a folder, creating it if necessary."""
         files = cls(folder, space)
         make_folder(folder, files.space)
         return files
@@ -237,10 +238,10 @@ def _make_one(folder: Path) -> None:
 def write_durably(
     path: Path, data: bytes, space: DiskSpace | None = None, *, shared: bool = False, replace: bool = True
 ) -> None:
-    """Write a file that only its owner may read, as a whole or not at all. Raises `OSError`.
+    """Atomically and durably write a file that only its owner can read. Raises `OSError`.
 
     Args:
-        path: Its place.
+        path: The destination.
         data: Its content.
         space: Lets the write wait on a full disk; None: it fails.
         shared: Another process may write the same file meanwhile. The temporary file then gets a name of its own,
@@ -261,7 +262,7 @@ def write_durably(
 
 @contextlib.contextmanager
 def _temporary(path: Path, data: bytes, space: DiskSpace, *, shared: bool) -> Iterator[Path]:
-    """A new file with durable content, which the block gives its name."""
+    """Yield a synced temporary file for the caller to rename."""
     temporary = path.with_name(f".tmp-{os.getpid()}-{os.urandom(8).hex()}" if shared else f"{path.name}.new")
     if not shared:
         temporary.unlink(missing_ok=True)

@@ -1,4 +1,4 @@
-"""A cluster's folder, as ``--dir`` and ``Participant(folder=)`` take it: its names, its description and its lock."""
+"""The folder given to ``--dir`` or ``Participant(folder=)``: its file names, description file and lock."""
 
 from __future__ import annotations
 
@@ -35,19 +35,19 @@ OLD_LOG_NAMES: Final = ("input", "turns", "effects")
 COPIED_NAME: Final = "old-logs-are-copied"
 """In the log's folder, until those folders are deleted."""
 ORIGINAL_NAME: Final = "original"
-"""In a participant's folder: tells it from a copy. A folder without this file is taken for the original."""
+"""In a participant's folder: distinguishes it from a copy. A folder without it counts as the original."""
 DEFAULT_ID: Final = "main"
 
 
 def has_data(folder: Path) -> bool:
     """Whether a program or cluster lives in this folder. If none does, ``CLEANCUT_DATABASE`` takes its place."""
-    return (folder / DESCRIPTION_NAME).exists() and not read_description("folder", folder, also_moved=True).get(
-        "moved_to"
-    )
+    if not (folder / DESCRIPTION_NAME).exists():
+        return False
+    return not read_description("folder", folder, also_moved=True).get("moved_to")
 
 
 def read_description(setting: str, folder: Path, *, also_moved: bool = False) -> dict[str, Any]:
-    """The description in a folder.
+    """Read and validate a folder's ``cleancut.json``.
 
     Args:
         setting: What named the folder, for the error.
@@ -55,7 +55,7 @@ def read_description(setting: str, folder: Path, *, also_moved: bool = False) ->
         also_moved: Do not refuse a folder that has moved to a database.
 
     Raises:
-        ConfigError: Not there, or not what it must be.
+        ConfigError: The file is missing or invalid.
     """
     path = folder / DESCRIPTION_NAME
     try:
@@ -63,17 +63,23 @@ def read_description(setting: str, folder: Path, *, also_moved: bool = False) ->
     except OSError as error:
         raise ConfigError(
             setting,
-            f"{str(path)!a} cannot be read: {error.strerror}; name the folder= of a program that has run, or that of a cluster or demo",
+            f"{str(path)!a} cannot be read: {error.strerror}; name the folder= of a program that has run, "
+            "or that of a cluster or demo",
         ) from None
     except (ValueError, RecursionError) as error:
         raise ConfigError(setting, f"{str(path)!a} is not JSON: {error}") from None
     if not isinstance(document, dict):
         raise ConfigError(setting, f"{str(path)!a} is not a JSON object")
     if "moved_to" in document and not also_moved:
-        way_out = "name that with database=, --database or CLEANCUT_DATABASE. If `cleancut move` was interrupted, run it again"
-        raise ConfigError(setting, f"{folder} has moved to {document['moved_to']}: {way_out}")
-    places = document.get("coordinators")
-    if places is not None and not (isinstance(places, list) and places and all(isinstance(p, str) for p in places)):
+        remedy = (
+            "name that with database=, --database or CLEANCUT_DATABASE. If `cleancut move` was interrupted, "
+            "run it again"
+        )
+        raise ConfigError(setting, f"{folder} has moved to {document['moved_to']}: {remedy}")
+    addresses = document.get("coordinators")
+    if addresses is not None and not (
+        isinstance(addresses, list) and addresses and all(isinstance(p, str) for p in addresses)
+    ):
         raise ConfigError(setting, f"{str(path)!a}: coordinators must be a list of host:port")
     for name in ("cluster", "secret_file", "store", "ca", "participant", "durability", "grown_into"):
         value = document.get(name)
@@ -93,7 +99,7 @@ def read_description(setting: str, folder: Path, *, also_moved: bool = False) ->
 
 
 def begin_folder(path: Path, cluster: str, participant: str = DEFAULT_ID) -> None:
-    """Give the folder of a program that runs alone its secret and description. The caller has its lock.
+    """Create the secret and description of a single-process program's folder. The caller must hold its lock.
 
     Raises:
         ConfigError: The folder has other data.
@@ -116,13 +122,13 @@ def begin_folder(path: Path, cluster: str, participant: str = DEFAULT_ID) -> Non
 
 
 def local_root(local: Path, cluster: str) -> Path:
-    """Where a program that runs alone has its participant's folder. One that began from an import is a fork."""
+    """Return the parent of a single-process program's participant folder. An imported program is a fork."""
     forked = local / FORKS_FOLDER / cluster
     return forked if forked.is_dir() else local
 
 
 def how_to_grow(folder: Path) -> str:
-    """The way out for whatever needs several processes."""
+    """Return the hint shown when a feature needs several processes."""
     import shlex
 
     new, old = shlex.quote(f"{folder}-cluster"), shlex.quote(str(folder))
@@ -159,13 +165,13 @@ class FolderLock:
 
     @property
     def holder(self) -> str:
-        """The process that took the lock last, in words."""
+        """Describes the process that last took the lock."""
         with self._path.open("rb") as file:
             number = file.read(20).strip()
         return f"process {int(number)}" if number.isdigit() else "another process"
 
     def release(self) -> None:
-        """Let go. Idempotent."""
+        """Release the lock. Idempotent."""
         if self._descriptor is not None:
             os.close(self._descriptor)
             self._descriptor = None

@@ -1,6 +1,7 @@
 """Makes what was written durable, on every system.
 
-macOS has no `os.fdatasync`, and its `fsync` leaves the data in the drive's cache. Only ``F_FULLFSYNC`` outlasts a power cut there.
+macOS has no `os.fdatasync`, and its `fsync` leaves the data in the drive's cache. Only ``F_FULLFSYNC`` outlasts a power
+cut there.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Which hosts are this machine to itself."""
+"""Recognizes loopback hosts."""
 
 from __future__ import annotations
 

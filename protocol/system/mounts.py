@@ -1,4 +1,4 @@
-"""Which file system a path is on, as Linux tells."""
+"""Finds the file system of a path in Linux's mount table."""
 
 from __future__ import annotations
 
@@ -30,10 +30,10 @@ def mount_of(path: str | os.PathLike[str]) -> Mount | None:
     except OSError:
         return None
     real = Path(os.path.realpath(path))
-    found, longest = None, 0
+    mount, longest = None, 0
     for line in lines:
-        _, place, kind, options, *_ = line.split(" ")
-        place = re.sub(r"\\([0-7]{3})", lambda match: chr(int(match[1], 8)), place)
-        if len(place) >= longest and real.is_relative_to(place):
-            found, longest = Mount(kind, tuple(options.split(","))), len(place)
-    return found
+        _, mount_point, kind, options, *_ = line.split(" ")
+        mount_point = re.sub(r"\\([0-7]{3})", lambda match: chr(int(match[1], 8)), mount_point)
+        if len(mount_point) >= longest and real.is_relative_to(mount_point):
+            mount, longest = Mount(kind, tuple(options.split(","))), len(mount_point)
+    return mount

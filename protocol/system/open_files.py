@@ -41,16 +41,16 @@ class Shortage:
 
     @classmethod
     def of(cls, loop: Any) -> Shortage:  # noqa: ANN401 - asyncio is for drivers
-        """The one of this event loop. It becomes the loop's exception handler, and passes all other errors on."""
-        found = loop.get_exception_handler()
-        if isinstance(found, cls):
-            return found
-        made = cls(loop)
-        loop.set_exception_handler(made)
-        return made
+        """Return this loop's instance, installing it as the exception handler. Other errors are passed on."""
+        current = loop.get_exception_handler()
+        if isinstance(current, cls):
+            return current
+        handler = cls(loop)
+        loop.set_exception_handler(handler)
+        return handler
 
     def tell(self) -> None:
-        """A connection was refused, or could not be made."""
+        """Log a rate-limited warning that a connection failed for lack of descriptors."""
         if self._clock() >= self._due:
             self._due = self._clock() + _REPEAT_SECONDS
             log.warning(

@@ -9,7 +9,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 SMALL_BYTES_MAX: Final = 4 << 20
-"""Settings, keys and short notes have far less. So has a bundle of all public certificate authorities."""
+"""Far above the size of any settings file, key file or public CA bundle."""
 
 
 def read_small(path: Path) -> bytes:
@@ -21,7 +21,9 @@ def read_small(path: Path) -> bytes:
     with path.open("rb") as file:
         data = file.read(SMALL_BYTES_MAX + 1)
     if len(data) > SMALL_BYTES_MAX:
-        raise OSError(errno.EFBIG, f"it has more than {SMALL_BYTES_MAX >> 20} MiB, so it is a wrong file", str(path))
+        raise OSError(
+            errno.EFBIG, f"it has more than {SMALL_BYTES_MAX >> 20} MiB, so it is probably the wrong file", str(path)
+        )
     return data
 
 

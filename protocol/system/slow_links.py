@@ -1,7 +1,7 @@
 """Keeps a connection alive while a large message crosses a slow link.
 
-Pings and heartbeats wait behind such a message. So its receiver takes the arriving bytes as a sign of life, and sends pongs
-that nobody has asked for (RFC 6455, 5.5.3).
+Pings and heartbeats wait behind such a message. So its receiver takes the arriving bytes as a sign of life, and sends
+pongs that nobody has asked for (RFC 6455, 5.5.3).
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ PIECE_BYTES_MIN: Final = 500
 
 
 def seconds_for(size: int) -> float:
-    """What a time limit adds for so many bytes."""
+    """Return the extra timeout for transferring this many bytes."""
     return size / SLOW_LINK_BYTES_PER_SECOND
 
 
 class Arrivals:
-    """Stands between an asyncio transport and its protocol. Calls `moving` a few times a second while large data arrives."""
+    """Wraps an asyncio protocol, and calls `moving` a few times a second while bulk data arrives."""
 
     def __init__(self, stream: Any, clock: Callable[[], float], moving: Callable[[], object]) -> None:  # noqa: ANN401 - asyncio is for drivers
         self._protocol = stream.get_protocol()

@@ -17,7 +17,7 @@ _OLD_SECONDS: Final = 24 * 3_600
 
 
 def remove_old(drafts: Iterable[Path]) -> None:
-    """Delete those that nobody writes any more. No process fails to start because one stays."""
+    """Delete stale temporary files. A failure is only logged, since it must not prevent startup."""
     for draft in drafts:
         try:
             if draft.stat().st_mtime < time.time() - _OLD_SECONDS:
@@ -25,4 +25,4 @@ def remove_old(drafts: Iterable[Path]) -> None:
         except FileNotFoundError:
             continue  # its writer has finished
         except OSError as error:
-            log.warning("a temporary file stays: %s", error)
+            log.warning("cannot delete a temporary file: %s", error)

@@ -1,4 +1,4 @@
-"""What differs between two trees, line by line. Folders that are equal are not read."""
+"""Line-by-line diffs between two saved workspace trees. Identical folders are not read."""
 
 from __future__ import annotations
 
@@ -15,22 +15,22 @@ from protocol.trees.git import GIT
 from protocol.trees.nodes import EMPTY, Get, TreeEntry, below, content, listing, usual_mode
 
 _HIDDEN: Final = re.compile(r"[\x00-\x08\x0a-\x1f\x7f-\x9f\u061c\u200b\u200e\u200f\u2028-\u202e\u2060-\u206f\ufeff]")
-"""What a terminal would obey, and marks that hide or reorder text."""
+"""Terminal control characters, and marks that hide or reorder text."""
 
 
 def as_text(data: bytes) -> str:
-    """A name or a line for people. Control characters, and bytes that are not UTF-8, are written as escapes."""
+    """Decode a name or line for display, escaping control characters and invalid UTF-8."""
     return _visible(data.decode(errors="backslashreplace"))
 
 
 def _visible(text: str) -> str:
-    return _HIDDEN.sub(lambda found: ascii(found[0])[1:-1], text)
+    return _HIDDEN.sub(lambda match: ascii(match[0])[1:-1], text)
 
 
 def changes(
     get: Get, old: Digest, new: Digest, prefix: bytes = b"", *, into_git: bool = True
 ) -> Iterator[tuple[bytes, TreeEntry | None, TreeEntry | None]]:
-    """Each path that differs, with its entry before and after. A folder itself is named only if it comes or goes empty."""
+    """Yield each changed path with its old and new entry. Folders are listed only if added or removed while empty."""
     if old == new:
         return
     before, after = (listing(get, tree, prefix.count(b"/")) for tree in (old, new))
@@ -41,9 +41,9 @@ def changes(
         if name == GIT and not into_git:
             yield prefix + name, *pair
             continue
-        was, now = (entry if below(entry) == EMPTY else None for entry in pair)
-        if (was or now) and not all(entry and entry.kind == "folder" for entry in pair):
-            yield prefix + name, was, now
+        old_entry, new_entry = (entry if below(entry) == EMPTY else None for entry in pair)
+        if (old_entry or new_entry) and not all(entry and entry.kind == "folder" for entry in pair):
+            yield prefix + name, old_entry, new_entry
         yield from changes(get, below(pair[0]), below(pair[1]), prefix + name + b"/", into_git=into_git)
 
 
@@ -58,46 +58,48 @@ def differences(get: Get, old: Digest, new: Digest, *, under: bytes = b"", whole
         whole: Leave out no file and no line, however many there are.
     """
     changed = changes(get, old, new, into_git=GIT in under.split(b"/"))
-    found = (each for each in changed if not under or (each[0] + b"/").startswith(under + b"/"))
-    files, room = [], float("inf") if whole else DIFF_CHARS_MAX
-    for path, was, now in islice(found, None if whole else DIFF_FILES_MAX):
+    selected = (change for change in changed if not under or (change[0] + b"/").startswith(under + b"/"))
+    files, budget = [], float("inf") if whole else DIFF_CHARS_MAX
+    for path, before, after in islice(selected, None if whole else DIFF_FILES_MAX):
         lines, notes = [], []
-        if was and now and was.kind != now.kind:
-            notes.append(f"{was.kind} before, {now.kind} now")
-        elif was and now and was.mode != now.mode:
-            notes.append(f"mode {was.mode or usual_mode(was.kind):o} before, {now.mode or usual_mode(now.kind):o} now")
-        if all(entry is None or (entry.name, entry.kind) == (GIT, "folder") for entry in (was, now)):
+        if before and after and before.kind != after.kind:
+            notes.append(f"{before.kind} before, {after.kind} now")
+        elif before and after and before.mode != after.mode:
+            notes.append(
+                f"mode {before.mode or usual_mode(before.kind):o} before, {after.mode or usual_mode(after.kind):o} now"
+            )
+        if all(entry is None or (entry.name, entry.kind) == (GIT, "folder") for entry in (before, after)):
             notes.append("a git repository")
-        elif not (was and now and was.digest == now.digest):
-            compared, note = _compare(get, was, now) if room >= 0 else (iter(()), "")
+        elif not (before and after and before.digest == after.digest):
+            compared, note = _compare(get, before, after) if budget >= 0 else (iter(()), "")
             for line in compared:
-                room -= len(line) + 1
-                if room < 0:
+                budget -= len(line) + 1
+                if budget < 0:
                     break
                 lines.append(line)
-            notes.append("lines are left out: `cleancut files diff` shows all" if room < 0 else note)
+            notes.append("lines are left out: `cleancut files diff` shows all" if budget < 0 else note)
         files.append(
             {
                 "path": as_text(path),
-                "change": "changed" if was and now else "added" if now else "removed",
-                "kind": next(entry.kind for entry in (now, was) if entry),
-                "old_bytes": was.size if was else None,
-                "new_bytes": now.size if now else None,
+                "change": "changed" if before and after else "added" if after else "removed",
+                "kind": next(entry.kind for entry in (after, before) if entry),
+                "old_bytes": before.size if before else None,
+                "new_bytes": after.size if after else None,
                 "lines": lines,
                 "note": "; ".join(filter(None, notes)),
             }
         )
-    return {"files": files, "more": sum(1 for _ in found)}
+    return {"files": files, "more": sum(1 for _ in selected)}
 
 
-def difference_lines(found: Mapping[str, Any]) -> Iterator[str]:
+def difference_lines(diff: Mapping[str, Any]) -> Iterator[str]:
     """What `differences` has returned, as lines that are safe for a terminal."""
-    for file in found["files"]:
+    for file in diff["files"]:
         note = f" ({file['note']})" if file["note"] else ""
         yield _visible(f"{file['change']} {file['kind']} {file['path']}{note}")
         yield from (_visible(f"  {line}") for line in file["lines"])
-    if found["more"]:
-        yield f"and {found['more']:,} more: `cleancut files diff` shows all"
+    if diff["more"]:
+        yield f"and {diff['more']:,} more: `cleancut files diff` shows all"
 
 
 def _compare(get: Get, *pair: TreeEntry | None) -> tuple[Iterator[str], str]:
@@ -119,8 +121,8 @@ def _unified(old: list[bytes], new: list[bytes]) -> Iterator[str]:
     for group in _Matcher(old, new).get_grouped_opcodes():
         yield f"@@ -{_span(group[0][1], group[-1][2])} +{_span(group[0][3], group[-1][4])} @@"
         for tag, old_start, old_end, new_start, new_end in group:
-            was, now = old[old_start:old_end], new[new_start:new_end]
-            for sign, lines in [(" ", was)] if tag == "equal" else [("-", was), ("+", now)]:
+            removed, added = old[old_start:old_end], new[new_start:new_end]
+            for sign, lines in [(" ", removed)] if tag == "equal" else [("-", removed), ("+", added)]:
                 for line in lines:
                     yield sign + as_text(line.removesuffix(b"\n"))
                     if not line.endswith(b"\n"):
@@ -132,7 +134,7 @@ def _span(start: int, end: int) -> str:
 
 
 class _Matcher(SequenceMatcher[bytes]):
-    """Bounds difflib's search, which can take cubic time. What is left then shows as removed and added: longer, but right."""
+    """Bounds difflib's cubic search. Unsearched lines show as removed and added, which is longer but correct."""
 
     def __init__(self, old: list[bytes], new: list[bytes]) -> None:
         super().__init__(None, old, new)
@@ -153,4 +155,4 @@ class _Matcher(SequenceMatcher[bytes]):
 
 def _equal_lines(old: list[bytes], new: list[bytes]) -> int:
     shorter = min(len(old), len(new))
-    return next((at for at in range(shorter) if old[at] != new[at]), shorter)
+    return next((index for index in range(shorter) if old[index] != new[index]), shorter)

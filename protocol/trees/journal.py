@@ -1,4 +1,6 @@
-"""The journal of a workspace: who has changed the folder, in order. Pure.
+"""The journal of a workspace (a folder that is part of an agent's state): who changed it, in order. No I/O.
+
+A *tree* is one saved content of the folder. A *place* is a digest that identifies a step or wait within a turn.
 
 Each `FileChange` leads from the tree of the previous one to the next, and is either the agent's or an outside edit.
 *Checkpoints* tie the journal to the agent's state. To bring the folder into line with any state, the agent's changes
@@ -56,7 +58,7 @@ def by_agent(change: FileChange) -> bool:
 
 
 class Rollback(NamedTuple):
-    """What separates a folder from a state."""
+    """The changes to revert so that a folder matches an agent state."""
 
     since: int
     changes: list[FileChange]
@@ -64,7 +66,7 @@ class Rollback(NamedTuple):
     change_sets: list[ChangeSet]
     """What to revert, oldest first."""
     gaps: set[ChangeSet]
-    """Those of them of which the journal knows nothing, because they were made on another worker."""
+    """The change sets that are missing from the journal, because they were made on another worker."""
 
 
 class Entangled(NamedTuple):
@@ -137,15 +139,15 @@ class Journal:
         checkpoint = self.checkpoint(committed, open_turn, until)
         since = checkpoint.number if checkpoint else 0
         tree = checkpoint.after if checkpoint else committed
-        found = Rollback(since, [change for change in self.after(since) if change.kind], [], set())
-        for change in found.changes:
+        rollback = Rollback(since, [change for change in self.after(since) if change.kind], [], set())
+        for change in rollback.changes:
             if tree and change.before != tree:
-                found.change_sets.append((tree, change.before))
-                found.gaps.add((tree, change.before))
+                rollback.change_sets.append((tree, change.before))
+                rollback.gaps.add((tree, change.before))
             if by_agent(change):
-                found.change_sets.append((change.before, change.after))
+                rollback.change_sets.append((change.before, change.after))
             tree = change.after
-        return found
+        return rollback
 
     def unreverted(self, message: bytes, turn: bytes) -> list[FileChange]:
         """The changes of a turn, from all of its runs, that no rollback has reverted."""
@@ -239,13 +241,13 @@ class Journal:
                 same_call = other is not None and other.since < end.number < other.number
                 if not (other and same_call and (other.kind == FAILED or place in recorded)):
                     witnesses.setdefault(place, []).append(end)
-        found = Entangled(set(), set())
+        decision = Entangled(set(), set())
         for place, ends in witnesses.items():
             if all(end.repeatable for end in ends):
-                found.repeat.update(end.place for end in ends)
+                decision.repeat.update(end.place for end in ends)
             else:
-                found.in_doubt.add(place)
-        return found
+                decision.in_doubt.add(place)
+        return decision
 
 
 def paths_of(get: Get, changes: Iterable[FileChange]) -> set[bytes]:
@@ -254,7 +256,7 @@ def paths_of(get: Get, changes: Iterable[FileChange]) -> set[bytes]:
 
 
 def newest_edits(edits: Iterable[EditedPath]) -> list[EditedPath]:
-    """One for each path. If they are too many, the deepest are replaced by their folders."""
+    """Return the newest edit per path. If there are too many, the deepest paths are replaced by their folders."""
     newest = {(edit.field, edit.path): edit for edit in sorted(edits, key=lambda edit: edit.number)}
     if len(newest) <= EDITED_PATHS_MAX:
         return list(newest.values())

@@ -1,4 +1,4 @@
-"""Applies and reverts change sets, path by path. Pure.
+"""Applies and reverts change sets, path by path. No I/O.
 
 A *change set* is a pair of trees, and stands for the paths that differ between them. `revert` decides for undo, redo,
 retry, cancellation, crash recovery and restore:
@@ -80,15 +80,15 @@ def revert(
 
 def _with_new_commits(get: Get, before: str, after: str) -> set[bytes]:
     """The repositories in which a change set has both added objects and moved a branch, the stash or ``HEAD``."""
-    found = set()
+    repositories = set()
     for repository, old, new in changed_entries(get, before, after):
         if not is_repository(repository):
             continue
         # Submodules and linked worktrees have the same layout further down.
         written = [b"/" + path for path, _, entry in changes(get, below(old), below(new)) if entry]
         if any(b"/objects/" in path for path in written) and any(map(_LOCAL_REF.search, written)):
-            found.add(repository)
-    return found
+            repositories.add(repository)
+    return repositories
 
 
 def is_repository(path: bytes) -> bool:
@@ -99,18 +99,18 @@ def is_repository(path: bytes) -> bool:
 def _only_copies(get: Get, before: str, after: str, conflicts: list[bytes]) -> set[bytes]:
     """The paths of a change set that may have content which cannot return to where it came from."""
     entries = list(changed_entries(get, before, after))
-    found: set[bytes] = set()
+    protected: set[bytes] = set()
     if overlapping((path for path, _, new in entries if new is None), set(conflicts)):  # as after `mv a b`
-        found.update(path for path, old, _ in entries if old is None)
+        protected.update(path for path, old, _ in entries if old is None)
     for repository, old, new in entries:
         if not is_repository(repository):
             continue
         files = {path for path, _, _ in entries if path.startswith(repository.removesuffix(GIT))}
         if files.intersection(conflicts) and _sets_work_aside(get, below(old), below(new)):
-            found.add(repository)
-        if (repository in conflicts or repository in found) and _drops_work(get, below(old), below(new)):
-            found |= files
-    return found
+            protected.add(repository)
+        if (repository in conflicts or repository in protected) and _drops_work(get, below(old), below(new)):
+            protected |= files
+    return protected
 
 
 def _drops_work(get: Get, before: Digest, after: Digest) -> bool:
@@ -263,8 +263,8 @@ class _Merge:
 
     def _only_lacks_files(self, present: TreeEntry | None, old: TreeEntry | None) -> bool:
         """Whether replacing `present` destroys nothing below it that `old` does not have."""
-        found = changes(self._blobs.get, below(old), below(present))
-        return all(now is None for _, _, now in found)
+        changed = changes(self._blobs.get, below(old), below(present))
+        return all(now is None for _, _, now in changed)
 
 
 def _with_mode(result: TreeEntry, old: TreeEntry | None, new: TreeEntry | None, present: TreeEntry | None) -> TreeEntry:

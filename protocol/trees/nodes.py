@@ -1,16 +1,16 @@
-"""The stored form of a folder: blobs that name each other by their digests. One digest stands for a whole tree.
+"""The stored form of a folder: a Merkle tree of content-addressed blobs. One digest identifies a whole tree.
 
 The first byte of a blob says what follows it, so a file's content can never be taken for a node::
 
     0    bytes of a file, or the target of a link
     1    a node: a msgpack list of entries, each [name, kind, size, digest] or [name, kind, size, digest, mode]
 
-The node of a folder has its entries in the order of their names. A file of up to `PIECE_BYTES_MAX` is one blob. A larger one has
-a node that lists its pieces. A long list is cut into parts, at places that depend only on the entry there. So a change makes a few
-small blobs, also in a huge folder or file.
+The node of a folder has its entries in the order of their names. A file of up to `PIECE_BYTES_MAX` is one blob. A
+larger one has a node that lists its pieces. A long list is cut into parts, at places that depend only on the entry
+there. So a change makes a few small blobs, also in a huge folder or file.
 
 Readers trust nothing: each blob is checked against its digest, and no name can lead out of its folder.
-What it does not know: where blobs are kept.
+Callers provide blob storage through `Get` and `Put`.
 """
 
 from __future__ import annotations
@@ -117,7 +117,7 @@ def _node(get: Get, name: Digest) -> list[TreeEntry]:
     except msgspec.DecodeError as error:
         raise ObjectCorrupt("get", name, f"this node of a workspace cannot be read: {error}") from None
     if not all(DIGEST_PATTERN.fullmatch(entry.digest) for entry in entries):
-        raise ObjectCorrupt("get", name, "this node of a workspace names something that is no digest")
+        raise ObjectCorrupt("get", name, "this node of a workspace contains an invalid digest")
     return entries
 
 
@@ -140,17 +140,17 @@ def listing(get: Get, tree: Digest, depth: int = 0) -> dict[bytes, TreeEntry]:
     """
     if depth > WORKSPACE_DEPTH_MAX:
         raise ObjectCorrupt("get", tree, f"a workspace has at most {WORKSPACE_DEPTH_MAX} folders within each other")
-    found, last = {}, b""
+    entries, last = {}, b""
     for entry in _list(get, tree):
         name = entry.name
         if name <= last or name in {b".", b".."} or b"/" in name or b"\0" in name or entry.kind == "piece":
             raise ObjectCorrupt("get", tree, f"a folder cannot have the {entry.kind} {name[:100]!r} at this place")
-        found[name], last = entry, name
-    return found
+        entries[name], last = entry, name
+    return entries
 
 
 def below(entry: TreeEntry | None) -> Digest:
-    """The tree of a folder's entry. Nothing is below anything else."""
+    """Return a folder entry's tree, or the empty tree for any other entry."""
     return entry.digest if entry is not None and entry.kind == "folder" else EMPTY
 
 
@@ -173,14 +173,14 @@ def find(get: Get, tree: Digest, path: bytes) -> TreeEntry | None:
 
 def content(get: Get, entry: TreeEntry) -> Iterator[bytes]:
     """The bytes of a file, or the target of a link, piece by piece."""
-    left = entry.size
+    remaining = entry.size
     for piece in _list(get, entry.digest) if entry.has_node else (entry,):
         data = _read(get, piece.digest, _BYTES)
-        left -= len(data)
-        if left < 0 or not data:
+        remaining -= len(data)
+        if remaining < 0 or not data:
             break
         yield data
-    if left:
+    if remaining:
         raise ObjectCorrupt("get", entry.digest, f"{entry.name!r} does not have the {entry.size} bytes of its entry")
 
 
@@ -196,7 +196,8 @@ def nodes(get: Get, tree: Digest) -> Iterator[Digest]:
 def blobs(get: Get, tree: Digest, seen: set[Digest]) -> Iterator[Digest]:
     """The blobs that a tree needs and that are not in `seen`, to which they are added. Only nodes are read.
 
-    A node in `seen` stands for all that is below it. It comes after these, so that holds after an error too.
+    A node in `seen` implies all its descendants. Nodes are added after their descendants, so this holds even after an
+    error.
     """
     todo = [(tree, True)]
     while todo:

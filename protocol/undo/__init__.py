@@ -1,1 +1,1 @@
-"""Undo, redo and copy of single agents: the orders, what is kept for them, and who has to go back together."""
+"""Undo, redo and copy of single agents: the commands, their records, and which agents must be undone together."""

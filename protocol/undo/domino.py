@@ -1,7 +1,8 @@
-"""Decides who goes back together. Pure: the caller says how an agent is asked.
+"""Computes which agents an undo or redo cascades to. No I/O: the caller supplies the function that queries agents.
 
-Afterwards each message must be both sent and handled, or neither. So an undone turn takes along the turns on what it has
-sent. Only the named agent loses other work: its later inputs and timers. Whatever else stands in the way is a *tie*.
+Afterwards, every message must be both sent and handled, or neither. Undoing a turn therefore also undoes the turns that
+handled its messages. Only the requested (root) agent loses other work: its later inputs and timers. Any other obstacle
+is reported as a *tie*.
 """
 
 from __future__ import annotations
@@ -24,31 +25,31 @@ Ask: TypeAlias = Callable[[str, Look], Awaitable[Any]]
 
 
 def demand_undo(agent: str, keeps: int) -> None:
-    """Raise `Refused` for an agent that keeps nothing."""
+    """Raise `Refused` if undo is not enabled for the agent."""
     if not keeps:
-        raise Refused("no-undo", f"{agent} keeps no past: give its kind undo=50, which holds for inputs from then on")
+        raise Refused("no-undo", f"{agent} keeps no undo history: give its kind undo=50, which applies to later inputs")
 
 
 def start_of(agent: str, view: View, order: Undo | Redo) -> Place:
-    """Where the named agent is to go. Raises `Refused`."""
+    """Return the root agent's target position. Raises `Refused`."""
     demand_undo(agent, view.keeps)
     if isinstance(order, Redo):
         if not view.order:
             raise Refused("nothing-to-redo", f"{agent} has undone nothing since the last message that it has handled")
         return Place(agent, view.stamp, None)
-    inputs = [each for each in view.handled if each.begins]
-    if found := [each for each in inputs if order.before in {"", each.origin}]:
-        return Place(agent, view.stamp, found[-1].number)
+    inputs = [turn for turn in view.handled if turn.begins]
+    if matches := [turn for turn in inputs if order.before in {"", turn.origin}]:
+        return Place(agent, view.stamp, matches[-1].number)
     wanted = f"the input {order.before!r:.200}" if order.before else "any input"
     raise Refused(
         "not-kept",
-        f"{agent} cannot go back behind {wanted}. It keeps its last {view.keeps} inputs, unless they are undone or came "
-        f"before a change of its state_version. The newest: {', '.join(each.origin for each in inputs[-5:]) or 'none'}",
+        f"{agent} cannot undo {wanted}. It keeps its last {view.keeps} inputs, unless they are undone or came "
+        f"before a change of its state_version. The newest: {', '.join(turn.origin for turn in inputs[-5:]) or 'none'}",
     )
 
 
 class Domino:
-    """One search, from the view of the named agent."""
+    """One cascade search, starting from the root agent's undo history."""
 
     def __init__(self, agent: str, view: View, ask: Ask, look: Look) -> None:
         self._root, self._ask, self._look = agent, ask, look
@@ -60,12 +61,12 @@ class Domino:
         self._by_id: dict[str, dict[bytes, list[Handled]]] = {}
 
     async def plan(self, order: Undo | Redo) -> tuple[list[Place], list[Tie]]:
-        """Who goes where, the named agent first, and who cannot. Raises `Refused`."""
+        """Return each agent's target position, root first, and the obstacles. Raises `Refused`."""
         start = start_of(self._root, self._views[self._root], order)
         if order.alone:
             return [start], []
         others = await (self._forward() if start.first is None else self._back(start.first))
-        places = [each for each in others if each.agent != self._root and each.agent not in self._ties]
+        places = [target for target in others if target.agent != self._root and target.agent not in self._ties]
         return [start, *places], [*self._ties.values()][:UNDO_ROWS_MAX]
 
     async def _view(self, agent: str) -> View | None:
@@ -87,58 +88,62 @@ class Domino:
 
     async def _forward(self) -> list[Place]:
         own, places = self._views[self._root], []
-        went = f"has gone back together with {self._root}, and"
-        for agent in (each for each in own.together if each != self._root):
+        prefix = f"has gone back together with {self._root}, and"
+        for agent in (name for name in own.together if name != self._root):
             if (view := await self._view(agent)) is None:
-                self._tie(agent, None, f"{went} {self._silent[agent]}")
+                self._tie(agent, None, f"{prefix} {self._silent[agent]}")
             elif view.order != own.order:
-                self._tie(agent, None, f"{went} has handled something else since")
+                self._tie(agent, None, f"{prefix} has handled something else since")
             elif view.busy:
-                self._tie(agent, None, f"{went} is busy with a {view.busy}", passing=True)
+                self._tie(agent, None, f"{prefix} is busy with a {view.busy}", passing=True)
             else:
                 places.append(Place(agent, view.stamp, None))
         return places
 
     async def _back(self, first: int) -> list[Place]:
-        coming = deque((self._root, each) for each in self._views[self._root].handled if each.number >= first)
+        queue = deque((self._root, record) for record in self._views[self._root].handled if record.number >= first)
         followed: set[tuple[str, str]] = set()
-        while coming:
-            agent, turn = coming.popleft()
+        while queue:
+            agent, turn = queue.popleft()
             if turn.number in self._undone.setdefault(agent, {}):
                 continue
             self._undone[agent][turn.number] = turn
-            for key in (each for each in turn.keys if agent != self._root and (agent, each) not in followed):
+            for key in (timer for timer in turn.keys if agent != self._root and (agent, timer) not in followed):
                 followed.add((agent, key))
-                coming += ((agent, x) for x in self._views[agent].handled if x.timer == key and x.number > turn.number)
+                queue += (
+                    (agent, record)
+                    for record in self._views[agent].handled
+                    if record.timer == key and record.number > turn.number
+                )
             for sent in turn.sent:
-                coming += ((sent.target, each) for each in await self._turns_on(agent, sent))
+                queue += ((sent.target, record) for record in await self._turns_on(agent, sent))
         self._tie_senders()
         self._tie_those_that_went_on()
         return [Place(agent, self._views[agent].stamp, min(turns)) for agent, turns in self._undone.items()]
 
     async def _turns_on(self, source: str, sent: Sent) -> list[Handled]:
-        agent, got = sent.target, f"was sent a {sent.type} by {source}, and"
+        agent, prefix = sent.target, f"was sent a {sent.type} by {source}, and"
         self._sent[agent, sent.id] = sent
         if (view := await self._view(agent)) is None or not view.keeps:
-            self._tie(agent, sent, f"{got} {self._silent.get(agent, 'its kind has no undo=')}")
+            self._tie(agent, sent, f"{prefix} {self._silent.get(agent, 'its kind has no undo=')}")
             return []
         if agent not in self._by_id:
             self._by_id[agent] = {}
-            for each in view.handled:
-                self._by_id[agent].setdefault(each.id, []).append(each)
-        found = self._by_id[agent].get(sent.id, [])
+            for turn in view.handled:
+                self._by_id[agent].setdefault(turn.id, []).append(turn)
+        turns = self._by_id[agent].get(sent.id, [])
         # The call of a running turn is cancelled with it.
-        ends = self._look.waiting and sent.failed_at
-        if view.busy and agent != self._root and not ends:
-            self._tie(agent, sent, f"{got} is busy with a {view.busy}", passing=True)
-        elif not found and sent.failed_at <= view.dropped:
+        will_be_cancelled = self._look.waiting and sent.failed_at
+        if view.busy and agent != self._root and not will_be_cancelled:
+            self._tie(agent, sent, f"{prefix} is busy with a {view.busy}", passing=True)
+        elif not turns and sent.failed_at <= view.dropped:
             self._tie(
                 agent,
                 sent,
-                f"{got} has not handled it yet, or does not keep it any more, as after a new state_version",
+                f"{prefix} has not handled it yet, or does not keep it any more, as after a new state_version",
                 passing=True,
             )
-        return found
+        return turns
 
     def _tie_senders(self) -> None:
         for turn in self._undone[self._root].values():
@@ -148,14 +153,14 @@ class Domino:
     def _tie_those_that_went_on(self) -> None:
         for agent, turns in self._undone.items():
             first = turns[min(turns)]
-            later = (each for each in self._views[agent].handled if each.number > first.number)
-            if other := next((each for each in later if each.number not in turns), None):
+            later = (turn for turn in self._views[agent].handled if turn.number > first.number)
+            if other := next((turn for turn in later if turn.number not in turns), None):
                 since = f"has since handled a {other.type} from {other.source}, of task {other.origin or '-'}"
                 self._tie(agent, first, f"was sent a {first.type} by {first.source}, and {since}")
 
 
 async def preview(agent: str, order: Undo | Redo, ask: Ask) -> UndoReport:
-    """What an order would do now. It takes only reads. Raises `Refused`, and what `ask` raises."""
+    """Preview an undo or redo, using only read-only calls. Raises `Refused`, or whatever `ask` raises."""
     look = Look(waiting=isinstance(order, Undo))
     places, ties = await Domino(agent, read_answer(await ask(agent, look), View), ask, look).plan(order)
     changes = []
@@ -166,7 +171,7 @@ async def preview(agent: str, order: Undo | Redo, ask: Ask) -> UndoReport:
 
 
 async def demand_possible(agent: str, order: Undo | Redo, ask: Ask) -> None:
-    """Raise `Refused` before a mistyped order cancels a turn, or begins an agent."""
+    """Raise `Refused` early, so that a mistyped command neither cancels a turn nor creates an agent."""
     view = read_answer(await ask(agent, Look(waiting=isinstance(order, Undo))), View)
-    if not view.busy.startswith(UNDO_PREFIX):  # else the other order may make this one possible
+    if not view.busy.startswith(UNDO_PREFIX):  # else the pending command may make this one possible
         start_of(agent, view, order)

@@ -10,7 +10,7 @@ from protocol.undo.records import Handled, Timers
 
 
 class Undo(msgspec.Struct, frozen=True):
-    """From outside. Without `before` it means the newest input."""
+    """An external request to undo back to before the input `before`; by default, the newest input."""
 
     __cleancut_message__ = (UNDO_PREFIX + "undo", 1, ())
     before: str = ""
@@ -19,7 +19,7 @@ class Undo(msgspec.Struct, frozen=True):
 
 
 class Redo(msgspec.Struct, frozen=True):
-    """From outside."""
+    """An external request to reverse the latest undo."""
 
     __cleancut_message__ = (UNDO_PREFIX + "redo", 1, ())
     alone: bool = False
@@ -27,7 +27,7 @@ class Redo(msgspec.Struct, frozen=True):
 
 
 class Copy(msgspec.Struct, frozen=True, omit_defaults=True):
-    """From outside, to the new agent."""
+    """An external request, sent to a new agent, to copy the state of `source`."""
 
     __cleancut_message__ = (UNDO_PREFIX + "copy", 1, ())
     source: str
@@ -36,7 +36,7 @@ class Copy(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Place(msgspec.Struct, frozen=True):
-    """Where one agent is to go, if it still has this `Head.stamp`."""
+    """One agent's target position in its undo history. Valid only while the agent still has this `Head.stamp`."""
 
     agent: str
     stamp: bytes
@@ -45,7 +45,7 @@ class Place(msgspec.Struct, frozen=True):
 
 
 class Move(msgspec.Struct, frozen=True, omit_defaults=True):
-    """From each agent of `places` to the next one."""
+    """Carries out a multi-agent undo or redo. Each agent in `places` passes it to the next."""
 
     __cleancut_message__ = (MOVE_TYPE, 1, ())
     order: bytes
@@ -56,11 +56,11 @@ class Move(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Look(msgspec.Struct, frozen=True):
-    """A read. Its answer is a `View`; with `place` an `AgentChange`; with `copy` a `Whole`."""
+    """A read-only query. Returns a `View`, or an `AgentChange` if `place` is set, or a `Whole` if `copy` is set."""
 
     __cleancut_message__ = (LOOK_TYPE, 1, ())
     waiting: bool = False
-    """Take the running turn and the inputs that wait as cancelled."""
+    """Treat the running turn and queued inputs as cancelled."""
     place: Place | None = None
     copy: Copy | None = None
     attempt: int = 0
@@ -69,7 +69,7 @@ class Look(msgspec.Struct, frozen=True):
 
 
 class View(msgspec.Struct):
-    """What an agent keeps."""
+    """A summary of an agent's undo history."""
 
     keeps: int
     """Its ``undo=``."""
@@ -79,13 +79,13 @@ class View(msgspec.Struct):
     """See `Head.dropped`."""
     order: bytes = b""
     together: list[str] = []
-    """These two are of the undo that a redo would take back."""
+    """`order` and `together` are the command id and the agents of the undo that a redo would reverse."""
     busy: str = ""
     """The type of a message that it has not handled."""
 
 
 class Whole(msgspec.Struct):
-    """An agent's state, for its copy."""
+    """An agent's complete state, sent to its copy."""
 
     version: int
     values: list[tuple[str, bytes, bytes]]
@@ -95,12 +95,12 @@ class Whole(msgspec.Struct):
 
 
 def refusal(error: Refused) -> dict[str, str]:
-    """An answer that says no. It is no failure of the turn."""
+    """Encode a rejection as a normal answer, so that the turn does not fail."""
     return {"refused": error.code, "why": str(error)}
 
 
 def read_answer(answer: Any, wanted: Any) -> Any:  # noqa: ANN401 - the wanted type
-    """An order is answered with plain data, which people read in the history, and a look with msgpack. Raises `Refused`."""
+    """Decode an answer: plain data for commands (readable in the history), msgpack for queries. Raises `Refused`."""
     if isinstance(answer, bytes):
         return msgspec.msgpack.decode(answer, type=wanted)
     if "refused" in answer:

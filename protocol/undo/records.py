@@ -1,4 +1,8 @@
-"""The rows of the saved field `protocol.calls.UNDO_FIELD`. Its keys are texts, and each value is one of these in msgpack."""
+"""An agent's undo history, stored in the keyed state field `protocol.calls.UNDO_FIELD`.
+
+The constants are its keys and key prefixes, and the values are the structs below, in msgpack. A task is all turns
+caused by one input, and is identified by that input's token.
+"""
 
 from typing import Final, TypeAlias
 
@@ -9,15 +13,15 @@ from protocol.undo.report import InTheWorld
 
 HEAD: Final = "head"
 TURN: Final = "turn "
-"""With a number: a `Record`."""
+"""Followed by a number. The value is a `Record`."""
 FILES: Final = "files "
-"""With the number of a message's first record: its `Trees`."""
+"""Followed by the number of a message's first record. The value is its `Trees`."""
 TASK: Final = "task "
-"""With a token: the number of the record with which that task has come to the agent."""
+"""Followed by a task's token. The value is the number of the task's first record at this agent."""
 REDO: Final = "redo "
-"""With a number: a `Way`."""
+"""Followed by a number. The value is a `Way`."""
 HOOK: Final = "hook "
-"""With a number: the `Changes` of an ``on_restored`` since the last undo or redo."""
+"""Followed by a number. The value is the `Changes` of an ``on_restored`` since the last undo or redo."""
 UNDONE: Final = "undone"
 """A list of `UndoneTask`."""
 UNATTRIBUTED: Final = "beside other steps"
@@ -33,39 +37,39 @@ It never waits longer than it had left, even if the clock has been set back sinc
 
 
 class Head(msgspec.Struct, omit_defaults=True):
-    """Which rows there are."""
+    """The index of the undo history."""
 
     first: int = 0
     end: int = 0
-    """Records from `first` up to this one stand. Those from here on are undone."""
+    """Records from `first` up to, but excluding, `end` are in effect. Later ones are undone."""
     inputs: int = 0
-    """Standing records that begin a task."""
+    """Number of records in effect that start a task."""
     redos: int = 0
     hooks: int = 0
     newest: int = -1
     """The first record of the newest message with `Trees`; -1: none."""
     stamp: bytes = b""
-    """Differs after each message."""
+    """A version stamp that changes with every message."""
     letter: int = 0
     """The time of the newest dead letter that has a record."""
     dropped: int = 0
-    """The time of the newest record that has made room."""
+    """The time of the newest evicted record."""
     fresh: bool = False
     """The agent is known to have handled no message."""
 
 
 class Sent(msgspec.Struct, array_like=True):
-    """A message or a request that has left a turn."""
+    """A message or request that a turn sent."""
 
     target: str
     id: bytes
     type: str
     failed_at: int = 0
-    """When a call was made that has failed or was cancelled. Such a one may have begun no turn."""
+    """For a failed or cancelled call, when it was made. Such a call may never have started a turn."""
 
 
 class Handled(msgspec.Struct, array_like=True):
-    """A message at the agent that has handled it."""
+    """A message that the agent has handled."""
 
     number: int
     id: bytes
@@ -79,11 +83,11 @@ class Handled(msgspec.Struct, array_like=True):
     """The key of the timer that it comes from."""
     sent: list[Sent]
     keys: list[str]
-    """Of the timers that it has set or ended."""
+    """Keys of the timers that its turn set or cancelled."""
 
 
 class Effect(msgspec.Struct, array_like=True):
-    """A step that must not be repeated. `participant.agents.replay.history.Traits` describes the parts that are compared."""
+    """A non-repeatable step. `participant.agents.replay.history.Traits` describes the fields that are compared."""
 
     token: str
     name: str
@@ -125,7 +129,7 @@ class UndoneTask(msgspec.Struct, array_like=True):
 
 
 class Record(msgspec.Struct, omit_defaults=True):
-    """The way back behind one turn."""
+    """The data needed to undo one turn."""
 
     handled: Handled | None = None
     """None: the turn was ``on_restored``."""
@@ -136,7 +140,7 @@ class Record(msgspec.Struct, omit_defaults=True):
 
 
 class Trees(msgspec.Struct):
-    """The workspaces around one message, by field."""
+    """The workspace trees before and after one message, by field."""
 
     origin: str
     at: int
@@ -155,17 +159,17 @@ class Trees(msgspec.Struct):
 
 
 class Way(msgspec.Struct):
-    """The way forward again, after one undo."""
+    """The data needed to redo one undo."""
 
     order: bytes
     agents: list[str]
-    """All that have gone back together."""
+    """All agents that were undone together."""
     end: int
     changes: Changes
     timers: Timers
     trees: dict[str, str]
     """The workspaces before the undo."""
     undone_trees: dict[str, str] | None = None
-    """And after it. None in data format 4, where they were as the oldest undone message had found them."""
+    """The workspaces after the undo. None in data format 4, which restored them to before the oldest undone message."""
     timer_tasks: list[str] = []
     """See `protocol.undo.orders.Move`."""

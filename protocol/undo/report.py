@@ -22,12 +22,12 @@ class TakenBack(msgspec.Struct):
 
 
 class InTheWorld(msgspec.Struct):
-    """Something that has happened outside, and stays."""
+    """An external effect, which an undo does not revert."""
 
     kind: str
     """``step``, ``question`` or ``output``."""
     name: str
-    """Of the step or the sink."""
+    """The name of the step or sink."""
     detail: str
     """The beginning of its arguments; empty if the kind redacts anything or has no history."""
     origin: str
@@ -42,7 +42,7 @@ class FileConflict(msgspec.Struct):
     workspace: str
     """The name of the field."""
     path: str
-    """Within the workspace."""
+    """The path relative to the workspace."""
 
 
 class AgentChange(msgspec.Struct):
@@ -53,7 +53,7 @@ class AgentChange(msgspec.Struct):
     messages: list[TakenBack] = []
     """The oldest first."""
     world: list[InTheWorld] = []
-    """What their turns have done outside."""
+    """The external effects of their turns."""
     state: list[dict[str, Any]] = []
     """Only in a preview: each difference with ``change``, ``path``, ``before`` (now) and ``after``."""
     timers: list[dict[str, str]] = []
@@ -61,7 +61,7 @@ class AgentChange(msgspec.Struct):
     files: dict[str, dict[str, Any]] = {}
     """Only in a preview: how the files of each workspace would change."""
     more: int = 0
-    """Rows that these lists have no room for."""
+    """Number of rows omitted from these lists."""
     busy: bool = False
     """Only in a preview: the agent has work that is not done."""
     conflicts: list[FileConflict] = []
@@ -69,60 +69,63 @@ class AgentChange(msgspec.Struct):
 
 
 class Tie(msgspec.Struct):
-    """Why an agent cannot go along."""
+    """Why an agent cannot be included in an undo or redo."""
 
     agent: str
     """Its id."""
     message: str
     """The id of the message that ties it, in hex; empty in a redo."""
     type: str
-    """Of that message."""
+    """That message's type."""
     why: str
-    """A whole sentence."""
+    """The explanation, as a sentence."""
     passing: bool = False
-    """It may end by itself, when a message has been handled."""
+    """The obstacle may clear by itself once a message has been handled."""
 
 
 class UndoReport(msgspec.Struct):
-    """What `Participant.undo`, `Participant.redo` or `Participant.copy` has done, or would do. It prints as text."""
+    """The result or preview of `Participant.undo`, `Participant.redo` or `Participant.copy`. It prints as text."""
 
     done: bool
     """False: this is a preview."""
     agents: list[AgentChange]
     """What changes at each agent, the named one first."""
     ties: list[Tie] = []
-    """Agents that cannot go along. With any of these, the order needs ``alone``."""
+    """Agents that cannot be included. If there are any, the command needs ``alone``."""
 
     def __str__(self) -> str:
         from protocol.trees.diff import as_text
 
-        return "\n".join(each if each.isprintable() else as_text(each.encode()) for each in self._lines())
+        return "\n".join(line if line.isprintable() else as_text(line.encode()) for line in self._lines())
 
     def _lines(self) -> Iterator[str]:
         from protocol.trees.diff import difference_lines
 
-        for one in self.agents:
-            yield one.agent + " (busy)" * one.busy
-            yield from (f"  message  {each.type} from {each.source}, of task {each.origin}" for each in one.messages)
-            for row in one.state:
-                path = row["path"][0] + "".join(f"[{_short(each)}]" for each in row["path"][1:])
+        for change in self.agents:
+            yield change.agent + " (busy)" * change.busy
+            yield from (
+                f"  message  {message.type} from {message.source}, of task {message.origin}"
+                for message in change.messages
+            )
+            for row in change.state:
+                path = row["path"][0] + "".join(f"[{_short(key)}]" for key in row["path"][1:])
                 values = " -> ".join(_short(row[side]) for side in ("before", "after") if side in row)
                 yield f"  {row['change']:8} {path}: {values}"
-            yield from (f"  {each['change']:8} timer for {each['type']}" for each in one.timers)
-            yield from (f"  {line}" for found in one.files.values() for line in difference_lines(found))
-            for conflict in one.conflicts:
+            yield from (f"  {timer['change']:8} timer for {timer['type']}" for timer in change.timers)
+            yield from (f"  {line}" for diff in change.files.values() for line in difference_lines(diff))
+            for conflict in change.conflicts:
                 reason = "somebody else has changed it"
                 if conflict.path.rpartition("/")[2] == ".git":
                     reason = "it may hold somebody else's work"
                 yield f"  conflict {conflict.path}: left alone, because {reason}"
-            if one.world:
+            if change.world:
                 yield "  already done (any effects outside workspaces remain):"
-            for effect in one.world:
+            for effect in change.world:
                 line = f"    {effect.kind} {effect.name} {effect.detail}".rstrip()
                 yield line if effect.ended else f"{line}, if it has happened"
-            if one.more:
-                yield f"  and {one.more} more"
-        yield from (f"tied: {each.why}" for each in self.ties)
+            if change.more:
+                yield f"  and {change.more} more"
+        yield from (f"tied: {tie.why}" for tie in self.ties)
 
 
 def _short(value: object) -> str:

@@ -1,7 +1,8 @@
 """NumPy arrays and torch tensors in msgpack.
 
-Each is an extension with the code `CODE`: `MARK`, then a safetensors file with the one tensor ``value``. Where safetensors lacks the
-dtype, a line of JSON with library, dtype and shape stands in place of its header. The elements are in C order.
+Each is an extension with the code `CODE`: `MARK`, then a safetensors file with the one tensor ``value``. Where
+safetensors lacks the dtype, a line of JSON with library, dtype and shape stands in place of its header. The elements
+are in C order.
 
 Neither library is imported until one of its arrays is read. To show an array needs neither.
 """
@@ -22,7 +23,7 @@ MARK: Final = b"\xc1array"
 _HEADER_BYTES_MAX: Final = 2_048
 _CLASSES: Final = (("numpy", "ndarray"), ("torch", "Tensor"))
 _NUMPY_KINDS: Final = "biufcmMSU"
-"""Truth values, numbers, times, and text of a fixed length: their bytes and the name of the dtype say all."""
+"""Booleans, numbers, times and fixed-length strings, which are fully described by their bytes and dtype."""
 SAFETENSORS_DTYPES: Final = {
     **{f"int{bits}": f"I{bits}" for bits in (8, 16, 32, 64)},
     **{f"uint{bits}": f"U{bits}" for bits in (8, 16, 32, 64)},
@@ -38,7 +39,7 @@ _DTYPES: Final = {theirs: ours for ours, theirs in SAFETENSORS_DTYPES.items()}
 
 
 class Header(msgspec.Struct, frozen=True):
-    """What an array is, without its elements."""
+    """An array's metadata."""
 
     array: Literal["numpy", "torch"]
     dtype: str
@@ -46,7 +47,7 @@ class Header(msgspec.Struct, frozen=True):
 
 
 def safetensors_header(tensors: dict[str, tuple[Header, int]], metadata: dict[str, str]) -> bytes:
-    """The beginning of a safetensors file. The elements of these arrays follow in this order, each with so many bytes."""
+    """Build a safetensors header for these (header, byte size) pairs. Their data must follow in the same order."""
     described: dict[str, object] = {"__metadata__": metadata}
     end = 0
     for name, (header, size) in tensors.items():
@@ -68,7 +69,7 @@ def parts(array: Any) -> tuple[bytes, memoryview]:  # noqa: ANN401 - of either l
     """The two parts of an array's extension. The elements are not copied if they are in C order.
 
     Raises:
-        TypeError: The array would not come back as it is.
+        TypeError: The array would not survive a round trip.
     """
     if library_of(type(array)) == "numpy":
         if array.dtype.kind not in _NUMPY_KINDS:
@@ -76,7 +77,7 @@ def parts(array: Any) -> tuple[bytes, memoryview]:  # noqa: ANN401 - of either l
         header = Header("numpy", str(array.dtype), list(array.shape))
         elements = array.ravel().view("uint8")
     elif not library_of(type(array)):
-        raise TypeError("it is no array")
+        raise TypeError("it is not an array")
     else:
         torch = import_module("torch")
         if array.requires_grad or array.device.type != "cpu":
@@ -93,7 +94,7 @@ def parts(array: Any) -> tuple[bytes, memoryview]:  # noqa: ANN401 - of either l
 
 
 def written(array: object) -> msgspec.msgpack.Ext:
-    """The form in which an array is encoded; raises as `parts` does."""
+    """Encode an array as a msgpack extension. Raises like `parts`."""
     return msgspec.msgpack.Ext(CODE, b"".join(parts(array)))
 
 
@@ -110,17 +111,17 @@ def split(data: bytes | bytearray | memoryview) -> tuple[Header, memoryview]:
     """Header and elements of an extension's data.
 
     Raises:
-        ValueError: The data is no array.
+        ValueError: The data is not an array.
     """
     rest = memoryview(data)[len(MARK) :]
     head = bytes(rest[:_HEADER_BYTES_MAX])
     try:
-        if head.startswith(b"{"):  # no length begins so, because each is a multiple of 8
+        if head.startswith(b"{"):  # cannot be a safetensors length, which is a multiple of 8
             line = head.partition(b"\n")[0]
             return msgspec.json.decode(line, type=Header), rest[len(line) + 1 :]
         end = 8 + int.from_bytes(head[:8], "little")
-        found = msgspec.json.decode(head[8:end])
-        plain = {**found["__metadata__"], **found["value"], "dtype": _DTYPES[found["value"]["dtype"]]}
+        document = msgspec.json.decode(head[8:end])
+        plain = {**document["__metadata__"], **document["value"], "dtype": _DTYPES[document["value"]["dtype"]]}
         return msgspec.convert(plain, Header), rest[end:]
     except (msgspec.MsgspecError, LookupError, TypeError, RecursionError) as error:
         raise ValueError(f"not an array: {error}") from None

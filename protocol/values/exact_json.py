@@ -1,4 +1,4 @@
-"""JSON that is handed on: a number keeps each of its digits, since whoever reads it may want a Decimal."""
+"""Lossless JSON for forwarded data. Numbers keep all their digits, since the receiver may want a Decimal."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _EXPONENT_DIGITS_SAFE: Final = 18
 
 
 class Digits(float):
-    """A number that knows how it was written."""
+    """A float that keeps its original text."""
 
     __slots__ = ("text",)
 
@@ -25,28 +25,26 @@ class Digits(float):
 
 
 def loads(text: str | bytes) -> Any:  # noqa: ANN401 - JSON
-    """What JSON holds; its numbers with a point or an exponent are `Digits`.
+    """Parse JSON. Numbers with a decimal point or an exponent become `Digits`.
 
     Raises:
-        ValueError: It is none; ``NaN`` and ``Infinity`` are none either.
+        ValueError: The text is not valid JSON, or contains ``NaN`` or ``Infinity``.
         RecursionError: It is nested too deeply.
     """
     try:
         return _decode_strictly(text)
-    except (
-        ValueError,
-        RecursionError,
-    ):  # the standard decoder takes UTF-16 and halves of pairs, and says more of errors
+    except (ValueError, RecursionError):
+        # The standard decoder also accepts UTF-16 and lone surrogates, and gives better error messages.
         pass
     return _decode(text if isinstance(text, str) else text.decode(json.detect_encoding(text), "surrogatepass"))
 
 
 def dumps(document: Any) -> bytes:  # noqa: ANN401 - JSON
-    """The JSON of what `loads` gave, and of what is made of it."""
+    """Encode a document that may contain `Digits`."""
     try:
         return _encode(document)
     except UnicodeEncodeError:
-        # A half of a surrogate pair: whoever decodes it says so, and says where.
+        # A lone surrogate. Pass it on, so that the final decoder reports it with its location.
         return json.dumps(document).encode()
 
 
@@ -60,13 +58,13 @@ def _number(text: str) -> Digits:
 
 
 def _refuse(name: str) -> NoReturn:
-    raise ValueError(f"{name} is no JSON")
+    raise ValueError(f"{name} is not valid JSON")
 
 
 def _written(value: object) -> decimal.Decimal:
     if isinstance(value, Digits):
         return decimal.Decimal(value.text)
-    raise TypeError(f"{type(value).__name__} is no JSON")
+    raise TypeError(f"{type(value).__name__} is not JSON serializable")
 
 
 _decode: Final = json.JSONDecoder(parse_float=_number, parse_constant=_refuse).decode

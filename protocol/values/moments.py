@@ -1,11 +1,12 @@
 """Times with their zones in msgpack.
 
-msgpack itself has only instants: nine o'clock in Berlin would come back as eight o'clock UTC. So some times are written as an
-extension with the code `CODE`, which holds wall clock and zone: those in a zone other than UTC, and those in the second run of an
-hour that a change of clocks repeats. Times without a zone and instants in UTC have msgpack's own form.
+msgpack itself has only instants: nine o'clock in Berlin would come back as eight o'clock UTC. So some times are written
+as an extension with the code `CODE`, which holds wall clock and zone: those in a zone other than UTC, and those in the
+second run of an hour that a change of clocks repeats. Times without a zone and instants in UTC have msgpack's own form.
 
 A zone is a `datetime.timezone` or a `zoneinfo.ZoneInfo`. A fixed offset from another library becomes the equal
-`datetime.timezone`, and a zone of pytz or dateutil the `zoneinfo.ZoneInfo` of its name. Other zones are refused, because they could not be read back.
+`datetime.timezone`, and a zone of pytz or dateutil the `zoneinfo.ZoneInfo` of its name. Other zones are refused,
+because they could not be read back.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ _decode: Final = msgspec.msgpack.Decoder(_Written).decode
 
 
 def written(moment: Moment) -> Moment | msgspec.msgpack.Ext:
-    """The form in which a time is encoded: the time itself if msgpack keeps it whole.
+    """Return a time's msgpack extension, or the time itself if msgpack encodes it losslessly.
 
     Raises:
         TypeError: Its zone could not be read back.
@@ -61,12 +62,12 @@ def written(moment: Moment) -> Moment | msgspec.msgpack.Ext:
     clock = moment.replace(tzinfo=None, fold=0).isoformat()
     if isinstance(zone, ZoneInfo):
         offset = moment.utcoffset()
-        found = _Written(clock, moment.fold, zone.key, None if offset is None else offset // MICROSECOND, None)
+        stored = _Written(clock, moment.fold, zone.key, None if offset is None else offset // MICROSECOND, None)
     elif fixed is not None:
-        found = _Written(clock, moment.fold, "", fixed[0] // MICROSECOND, fixed[1])
+        stored = _Written(clock, moment.fold, "", fixed[0] // MICROSECOND, fixed[1])
     else:
-        found = _Written(clock, moment.fold, "", None, None)
-    return msgspec.msgpack.Ext(CODE, _encode(found))
+        stored = _Written(clock, moment.fold, "", None, None)
+    return msgspec.msgpack.Ext(CODE, _encode(stored))
 
 
 def read(code: int, data: memoryview) -> Any:  # noqa: ANN401 - a time, or what is none of ours
@@ -74,39 +75,39 @@ def read(code: int, data: memoryview) -> Any:  # noqa: ANN401 - a time, or what 
 
     Raises:
         UnknownZone: This machine has no such zone.
-        ValueError: The data is no time.
+        ValueError: The data is not a time.
     """
     if code != CODE:
         return msgspec.msgpack.Ext(code, bytes(data))
-    found = _decode(data)
-    if found.zone:
+    stored = _decode(data)
+    if stored.zone:
         try:
-            return _moment(found, ZoneInfo(found.zone))
+            return _moment(stored, ZoneInfo(stored.zone))
         except (KeyError, OSError) as error:
-            raise UnknownZone(f"this machine knows no time zone {found.zone!a} (install tzdata): {error}") from None
-    return _moment(found, _offset_zone(found))
+            raise UnknownZone(f"this machine knows no time zone {stored.zone!a} (install tzdata): {error}") from None
+    return _moment(stored, _offset_zone(stored))
 
 
 def read_anywhere(code: int, data: memoryview) -> Any:  # noqa: ANN401 - as `read`
-    """Decode an extension for people. If this machine does not know the zone, the result has the zone's offset at that time."""
+    """Decode an extension for display. An unknown zone is replaced by its UTC offset at that time."""
     try:
         return read(code, data)
     except UnknownZone:
-        found = _decode(data)
-        return _moment(found, _offset_zone(found))
+        stored = _decode(data)
+        return _moment(stored, _offset_zone(stored))
 
 
-def _moment(found: _Written, zone: datetime.tzinfo | None) -> Moment:
-    kind = datetime.datetime if "T" in found.clock else datetime.time
-    return kind.fromisoformat(found.clock).replace(tzinfo=zone, fold=found.fold)
+def _moment(stored: _Written, zone: datetime.tzinfo | None) -> Moment:
+    kind = datetime.datetime if "T" in stored.clock else datetime.time
+    return kind.fromisoformat(stored.clock).replace(tzinfo=zone, fold=stored.fold)
 
 
-def _offset_zone(found: _Written) -> datetime.timezone | None:
-    if found.offset is None:
+def _offset_zone(stored: _Written) -> datetime.timezone | None:
+    if stored.offset is None:
         return None
-    offset = found.offset * MICROSECOND
-    if found.name is not None:
-        return datetime.timezone(offset, found.name)
+    offset = stored.offset * MICROSECOND
+    if stored.name is not None:
+        return datetime.timezone(offset, stored.name)
     return datetime.timezone(offset) if offset else datetime.UTC
 
 
@@ -156,13 +157,13 @@ def _fixed(zone: datetime.tzinfo) -> tuple[datetime.timedelta, str | None] | Non
 
 
 def _own_names(offset: datetime.timedelta) -> tuple[str | None, ...]:
-    """What a zone of this offset is called that was given no name, here and in other libraries."""
+    """Return the default names that libraries give to an unnamed zone with this offset."""
     plain = datetime.timezone(offset).tzname(None)
     return (None, plain, plain.removeprefix("UTC"))
 
 
 def _is_native(moment: Moment, offset: datetime.timedelta, name: str | None) -> bool:
-    """What msgspec writes whole: an instant in UTC, and a time without date with its offset in whole minutes."""
+    """Whether msgspec encodes it losslessly: a UTC datetime, or a time of day with a whole-minute offset."""
     if name is not None:
         return False
     return not offset if isinstance(moment, datetime.datetime) else not offset % datetime.timedelta(minutes=1)

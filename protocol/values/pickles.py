@@ -9,7 +9,10 @@ THIS_PYTHON: Final = f"{sys.implementation.name} {sys.version_info.major}.{sys.v
 
 
 def pickle_problem(written_by: str, python: str) -> str:
-    """Why a Python must not load what ``cpython 3.11, cloudpickle 3.1.2`` has written. "": it may, or one of them is not known."""
+    """Return why `python` must not load a pickle, or "" if it may or either version is unknown.
+
+    `written_by` looks like ``cpython 3.11, cloudpickle 3.1.2``.
+    """
     theirs = written_by.partition(",")[0]
     if not theirs or not python or theirs == python:
         return ""
