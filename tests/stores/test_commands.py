@@ -162,7 +162,7 @@ def test_a_copy_never_overwrites_another_cluster_or_history(cli, filled, foreign
     shutil.copy(foreign.path("format.json"), filled.path("format.json"))
     before = contents(filled)
     ended = cli("store", "copy", foreign.url, filled.url, "--repair")
-    assert (ended.code, "another epoch 1" in ended.err, contents(filled)) == (6, True, before)
+    assert (ended.code, "a different epoch 1" in ended.err, contents(filled)) == (6, True, before)
 
 
 def test_the_copy_of_an_encrypted_store_is_encrypted(cli, filled, tmp_path):

@@ -221,7 +221,7 @@ def test_a_program_that_starts_on_a_full_disk_waits_and_lets_its_store_be_cleane
 async def test_sigterm_ends_a_start_that_waits(disk, caplog):
     fill(disk)
     running = asyncio.create_task(Participant(Restless("a"), folder=disk / "shop").run())
-    await until(lambda: "the start waits" in caplog.text, "it waits")
+    await until(lambda: "startup is waiting" in caplog.text, "it waits")
     signal.raise_signal(signal.SIGTERM)
     with pytest.raises(ConfigError, match="No space left"):
         await running

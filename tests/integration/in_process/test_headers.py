@@ -120,10 +120,10 @@ async def test_the_same_token_with_other_headers_is_the_same_input(tmp_path):
         ({"h": "é" * 2048}, "4097 bytes"),
         ({"tracestate": "x" * 513}, "513 characters"),
         ({"a b": ""}, "name of a header"),
-        ({"h": 1}, "must be a text"),
+        ({"h": 1}, "must be a string"),
         ({"h": "a\r\nb"}, "printable"),
         ({"h": "\ud800"}, "printable"),
-        ("h: 1", "dict of texts"),
+        ("h: 1", "dict of strings"),
     ],
 )
 async def test_headers_past_a_limit_are_refused(headers, says):

@@ -63,7 +63,7 @@ async def test_seven_euros_become_700_cents(program, crashes):
 async def test_older_code_is_refused_and_the_log_waits_for_code_that_fits(program):
     await deposit(program(Euros), 7)
     await deposit(program(Cents), 1, crash=True)
-    with pytest.raises(RecoveryError, match=r"account/ann: it needs code with state_version 2.*Start code that fits"):
+    with pytest.raises(RecoveryError, match=r"account/ann: it needs code with state_version 2.*Start compatible code"):
         await deposit(program(Euros), 0)
     assert await deposit(program(Cents), 0) == 701
 

@@ -557,7 +557,7 @@ async def test_two_sinks_share_a_database_and_not_their_tokens_nor_fences(tmp_pa
 def test_a_driver_with_another_parameter_style_is_refused_and_so_is_a_strange_prefix():
     with pytest.raises(ValueError, match="paramstyle 'named'"):
         SqlSink("x", lambda: None, "", row=lambda value: value, paramstyle="named")
-    with pytest.raises(ValueError, match="no prefix"):
+    with pytest.raises(ValueError, match="not a valid prefix"):
         SqlSink("x", lambda: None, "", row=lambda value: value, prefix="a; DROP TABLE x")
 
 

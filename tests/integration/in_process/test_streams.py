@@ -195,7 +195,7 @@ async def test_a_listener_leaves_comes_late_and_goes_on(tmp_path):
         await cluster.epoch()
         assert cluster.statistics()["stream_bytes"] == 0
         assert await gathered(cluster.stream("teller/a", Tell("model"), token="m1")) == [Missed(2)]
-        with pytest.raises(ValueError, match="no id of an event"):
+        with pytest.raises(ValueError, match="not a valid stream event id"):
             cluster.stream("teller/a", Tell("model"), after="7")
 
 

@@ -186,8 +186,8 @@ async def test_wrong_labels_and_filters_are_refused_with_the_cause(folder, clean
         await desk.call("claim/a", Case("plain"), labels={name * 40: "x" * 200 for name in "abcdefghijklmnop"})
         for flags, words in {
             "--label vip": "customer=ann",
-            "--kind claim/a": "is no kind",
-            "--before 7": "is no cursor",
+            "--kind claim/a": "is not a valid kind",
+            "--before 7": "is not a valid cursor",
             "--since soon": "is no time",
             "--since 1h --until 2h": "later than",
         }.items():

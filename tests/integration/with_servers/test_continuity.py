@@ -23,7 +23,7 @@ from protocol.storage import open_store
 from tests import backups, databases
 from tests.backups import sql, thorough, url_of
 
-COPIED = "put back from a dump, or is a copy.*recover --database.*--copy"
+COPIED = "restored from a dump, or is a copy.*recover --database.*--copy"
 ROLL_CALL = "waiting for one to confirm"
 
 

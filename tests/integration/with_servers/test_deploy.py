@@ -179,10 +179,10 @@ async def test_new_code_is_checked_against_an_epoch_before_anything_is_touched_a
             await connected(made, participants)
             plan = await check(made)
             assert fates(plan) == {"shop/a": "refused", "shop/b": "refused"}
-            assert "code cannot go back" in plan["problems"][0]
+            assert "state cannot be downgraded" in plan["problems"][0]
             status, rollback = await restore(made)
             assert (status, rollback["state"]) == (201, "failed")
-            assert "code cannot go back" in rollback["failure"]["cause"]
+            assert "state cannot be downgraded" in rollback["failure"]["cause"]
 
 
 async def test_a_rolling_update_has_both_versions_alive_and_renamed_classes_take_their_agents_under_old_ids(

@@ -415,7 +415,7 @@ async def test_participants_wait_out_a_crash_of_the_server_also_at_their_start(p
             call = asyncio.ensure_future(buy(host, "during"))
             start = asyncio.ensure_future(fleet.join("b", log=log_url, durability="turn"))
             await until(lambda: f"127.0.0.1:{postgres.port}" in alerts_of(host).get("database-away", ""))
-            await until(lambda: "the database is away, and the start waits" in caplog.text)
+            await until(lambda: "the database is unavailable, and startup is waiting" in caplog.text)
             assert (call.done(), start.done(), charges) == (False, False, ["before"])
         finally:
             postgres.start()  # in this thread: the server ends with the thread that has started it

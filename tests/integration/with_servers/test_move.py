@@ -320,7 +320,7 @@ def test_a_store_moves_there_and_back_and_harms_no_backup(workers, other_url, mo
         table.put(key, data)
     backup.put("format.json", table.get("format.json", size_max=1000))
     backup.put("packs/older", b"")
-    with pytest.raises(Refused, match="name an empty place"):
+    with pytest.raises(Refused, match="choose an empty store"):
         run(store_move, tmp_path, *there)
     with pytest.raises(ConfigError, match="PGPASSWORD"):
         run(store_move, other_url, *there)

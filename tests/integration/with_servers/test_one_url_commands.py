@@ -179,7 +179,7 @@ def test_a_mistake_is_named_without_the_password(workers, said):
     assert "does not use a cluster" in said("epoch import shop.tar", 2)
     said("status --coordinators", 2, [url])
     for wrong in ("", "hunter2", f"DATABASE_URL={url}"):
-        assert "is no postgresql://" in said("status --database", 2, [wrong])
+        assert "must have the form postgresql://" in said("status --database", 2, [wrong])
     misspelt = url.replace("/postgres?", "/shpo?").replace("/team", "/shpo")
     assert ("bouncer" if url.endswith("/team") else '"shpo" does not exist') in said("status --database", 6, [misspelt])
     with BlockingClient(database=misspelt) as team, pytest.raises(ConfigError, match="shpo"):

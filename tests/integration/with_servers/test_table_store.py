@@ -152,7 +152,7 @@ def test_what_it_cannot_work_with_is_refused_before_a_table_is_made(url, sql, ro
     assert clusters_in(url) == []
     open_store(url, "shop")
     sql(f"CREATE SCHEMA {role}_new AUTHORIZATION {role}")
-    with pytest.raises(ConfigError, match=f"schema={role} to go on"):
+    with pytest.raises(ConfigError, match=f"schema={role} to use it"):
         open_store(f"{url}?options=-csearch_path%3D{role}_new,{role}", "shop")
 
 

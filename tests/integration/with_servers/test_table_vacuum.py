@@ -67,7 +67,7 @@ def test_the_doctor_tells_a_table_that_is_too_large_from_one_that_is_not_vacuume
     store.put("b", bytes(MIB // 2))
     assert "cleancut store move" in store.judged_size()[2]
     store.delete("a")
-    assert "hold the vacuum up" in store.judged_size()[2]
+    assert "be blocking vacuum" in store.judged_size()[2]
 
 
 if __name__ == "__main__":

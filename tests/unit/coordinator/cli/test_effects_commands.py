@@ -58,7 +58,7 @@ TURN = {
         (("effects", "settle", TOKEN, "--result", "1", "--did-not-happen"), "pass exactly one of"),
         (("effects", "settle", TOKEN, "--take-recorded", "--did-not-happen"), "pass exactly one of"),
         (("effects", "settle", TOKEN, "--result", "paid"), "not JSON"),
-        (("effects", "settle", TOKEN, "--result", "NaN"), "NaN is no JSON"),
+        (("effects", "settle", TOKEN, "--result", "NaN"), "NaN is not valid JSON"),
         (("effects", "settle", TOKEN, "--result", "[" * 100_000), "not JSON"),
         (("effects", "settle", "../../x", "--result", "1"), "is not a valid token"),
         (("effects", "settle", "", "--result", "1"), "is not a valid token"),

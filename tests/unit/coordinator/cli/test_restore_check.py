@@ -96,7 +96,7 @@ def test_without_code_every_agent_is_unclaimed_and_it_is_exit_6(cli: Cli, made: 
 @pytest.mark.parametrize(
     ("attribute", "problem"),
     [
-        ("old", "code cannot go back"),
+        ("old", "state cannot be downgraded"),
         ("gap", "there is no migration from 2 to 3"),
         ("same", "orders that the epoch holds, and has the new field purchases"),
     ],

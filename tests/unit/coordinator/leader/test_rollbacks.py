@@ -701,7 +701,7 @@ def test_agent_comes_back_under_another_name_and_keeps_it_over_crashes():
         ((("worker/a", "worker/b"),), "holds an agent of that name"),
         ((("worker/a", "worker/z"), ("worker/b", "worker/z")), "both to become worker/z"),
         ((("worker/a", "worker/a"),), "mapped to itself"),
-        ((("worker/a", "worker/z"),), "it would begin anew"),
+        ((("worker/a", "worker/z"),), "it would start with fresh state"),
     ],
 )
 def test_map_that_makes_no_sense_is_refused_by_name_and_nothing_happens(renames, word):

@@ -83,7 +83,7 @@ def test_put_of_the_leader_before_that_comes_late_is_refused_for_ever():
     spoil(world)
     next_leader(world)
     world.run(until=lambda: world.state_of(1) == "aborted", limit=10)
-    with pytest.raises(ObjectConflict, match="epoch 1 was forsaken"):
+    with pytest.raises(ObjectConflict, match="epoch 1 was abandoned"):
         put_manifest(world.store, manifest_key(1), dying)
     assert is_forsaken(world.store, 1)
 

@@ -131,7 +131,7 @@ def test_code_that_does_not_fit_the_log_gets_no_session_and_the_log_still_counts
     lose(log, "a")
     result = unfit(log)
     assert "session" not in result
-    assert "it needs state_version 2. Start code that fits" in result["unfit"]
+    assert "it needs state_version 2. Start compatible code" in result["unfit"]
     assert log.ledger.state.participants["a"].needs == "it needs state_version 2"
     come_back(log, "a", boot="boot-3")
     assert log.ledger.participants.lost_members() == ()

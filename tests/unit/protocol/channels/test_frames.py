@@ -84,7 +84,7 @@ def test_a_frame_of_exactly_the_limit_passes_and_one_byte_more_does_not(codec):
     assert len(codec.verify_and_open(frame)[1]) == room
     with pytest.raises(AssertionError, match="larger than a frame"):
         codec.encode(**(fields | {"body": bytes(room + 1)}))
-    with pytest.raises(MalformedFrame, match=f"at most {FRAME_BYTES_MAX}"):
+    with pytest.raises(MalformedFrame, match=f"the limit is {FRAME_BYTES_MAX}"):
         codec.verify_and_open(frame + b"x")
 
 

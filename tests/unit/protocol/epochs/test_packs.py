@@ -126,13 +126,13 @@ def test_a_bomb_is_refused_after_one_byte_too_many():
     """200 KB that unfold into 2 GB: never more is unfolded than the index says, whatever the zstd frame says."""
     bomb = zstd.compress(bytes(64 * MIB))
     data = forged(bomb, length=100)
-    with pytest.raises(ObjectCorrupt, match="unfolds into more than the 100 bytes"):
+    with pytest.raises(ObjectCorrupt, match="decompresses to more than the 100 bytes"):
         PackReader.from_bytes(data).chunk(digest(b"x"))
 
 
 def test_a_bomb_with_an_honest_size_is_refused_from_the_index():
     data = forged(zstd.compress(bytes(64 * MIB)), length=64 * MIB)
-    with pytest.raises(ObjectCorrupt, match="67108864 unfolded"):
+    with pytest.raises(ObjectCorrupt, match="67108864 uncompressed"):
         PackReader.from_bytes(data)
 
 

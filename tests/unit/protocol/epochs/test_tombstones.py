@@ -53,7 +53,7 @@ def there(store):
 
 def test_a_manifest_that_comes_after_the_key_was_taken_is_refused(store):
     assert take(store)
-    with pytest.raises(ObjectConflict, match="epoch 7 was forsaken"):
+    with pytest.raises(ObjectConflict, match="epoch 7 was abandoned"):
         put_manifest(store, KEY, OURS)
     with pytest.raises(ObjectConflict):
         store.put(KEY, OURS)
@@ -104,7 +104,7 @@ def test_a_tombstone_of_this_epoch_stays_whatever_was_sealed(store):
     store.put(KEY, first)
     assert take(store)
     assert there(store) == first
-    with pytest.raises(ObjectConflict, match="epoch 7 was forsaken"):
+    with pytest.raises(ObjectConflict, match="epoch 7 was abandoned"):
         put_manifest(store, KEY, OURS)
 
 

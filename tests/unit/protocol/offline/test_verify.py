@@ -391,7 +391,7 @@ def test_every_damaged_chunk_is_named_with_pack_owner_and_place(made):
         "timers of bank/main",
         "field accounts of bank/main",
         "field accounts of bank/main",
-        "field accounts of bank/main, keys that have gone",
+        "field accounts of bank/main, removed keys",
         "field spent of bank/main",
         "field state of tool/opaque",
     ]
@@ -566,7 +566,7 @@ def test_a_report_is_bounded(made, monkeypatch):
 
 def test_a_finding_is_a_sentence(made):
     assert str(only(incoming(made, messages=3))) == (
-        "content at a->b: recorded messages: another number than the local snapshot says (expected 3, found 2)"
+        "content at a->b: recorded messages: the count differs from the local snapshot (expected 3, found 2)"
     )
 
 

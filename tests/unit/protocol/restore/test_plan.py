@@ -75,7 +75,7 @@ def test_a_gap_in_the_chain_and_a_downgrade_are_refused_and_named(manifest):
     assert "no migration from 1 to 2, 3 to 4" in gap.reason
     down = one(SavedAgent(id="x/1", participant="p9", state_version=5), AgentCode(kind="x", state_version=4), manifest)
     assert down.fate == "refused"
-    assert "code cannot go back" in down.reason
+    assert "state cannot be downgraded" in down.reason
     unknown = one(
         SavedAgent(id="x/1", participant="p9"), AgentCode(kind="x", state_version=4, migrations=None), manifest
     )

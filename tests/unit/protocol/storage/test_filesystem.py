@@ -566,13 +566,13 @@ def test_reading_touches_nothing_and_says_which_clusters_there_are(tmp_path):
 @pytest.mark.parametrize(
     ("found", "error", "says"),
     [
-        (b'{"cluster":"demo","format":2}', ConfigError, "layout version 2, which does not fit the rest"),
+        (b'{"cluster":"demo","format":2}', ConfigError, "layout version 2, which does not match the rest"),
         (b'{"cluster":"demo","format":6}', ConfigError, "has format 6, and this version of Cleancut reads up to 5"),
         (b'{"cluster":"other","format":1}', ConfigError, "belongs to cluster 'other', not to 'demo': check"),
         (b"{}", ObjectCorrupt, "not a format document"),
         (b"\xff", ObjectCorrupt, "not a format document"),
         (b"[" * 4000, ObjectCorrupt, "not a format document"),
-        (b"x" * 5000, ObjectCorrupt, "at most 4096"),
+        (b"x" * 5000, ObjectCorrupt, "the read limit is 4096"),
     ],
     ids=lambda value: repr(value)[:30],
 )

@@ -212,7 +212,7 @@ def test_a_missing_step_is_named_and_the_agent_untouched():
 def test_a_downgrade_is_refused():
     world, snapshot = old_state("a")
     newer = msgspec.structs.replace(snapshot, state_version=2)
-    with pytest.raises(RecoveryError, match="in version 2, its class is of version 1: code cannot go back"):
+    with pytest.raises(RecoveryError, match="in version 2, its class is of version 1: state cannot be downgraded"):
         world.restored(V1("main"), newer)
 
 
