@@ -194,7 +194,7 @@ def new_call_dismisses_record(patcher: Patcher) -> None:
 
 def retry_keeps_rejected_state(patcher: Patcher) -> None:
     """A retried call starts from the state that its rejection committed."""
-    patcher.method(retry_point, "way_back", lambda _: lambda state, *, to: {})
+    patcher.method(retry_point, "way_back", lambda _: lambda *_arguments, **_keywords: {})
 
 
 def retry_point_not_saved(patcher: Patcher) -> None:
