@@ -130,7 +130,7 @@ class ObjectTooLarge(ObjectCorrupt):
     @classmethod
     def of(cls, key: str, size: int, size_max: int) -> ObjectTooLarge:
         """The error of a `get`."""
-        error = cls("get", key, f"{size} bytes; the read limit is {size_max}")
+        error = cls("get", key, f"{size} bytes; at most {size_max} can be read")
         error.size = size
         return error
 

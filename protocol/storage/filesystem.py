@@ -106,7 +106,7 @@ class FilesystemStore:
         """The whole object."""
         with self._reading(key) as (descriptor, size):
             if size > size_max:
-                raise ObjectCorrupt("get", key, f"{size} bytes; the read limit is {size_max}")
+                raise ObjectCorrupt("get", key, f"{size} bytes; at most {size_max} can be read")
             return self._read(key, descriptor, 0, size)
 
     def get_range(self, key: str, offset: int, length: int) -> bytes:

@@ -572,7 +572,7 @@ def test_reading_touches_nothing_and_says_which_clusters_there_are(tmp_path):
         (b"{}", ObjectCorrupt, "not a format document"),
         (b"\xff", ObjectCorrupt, "not a format document"),
         (b"[" * 4000, ObjectCorrupt, "not a format document"),
-        (b"x" * 5000, ObjectCorrupt, "the read limit is 4096"),
+        (b"x" * 5000, ObjectCorrupt, "at most 4096"),
     ],
     ids=lambda value: repr(value)[:30],
 )
