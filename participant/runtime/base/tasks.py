@@ -75,20 +75,3 @@ class TaskSet:
             error = task.exception()
             if error is not None:
                 self._failed(error)
-
-
-def begin_if_idle(task: asyncio.Task[Any]) -> None:
-    """Run the first step of a new task now, if the loop has nothing else to do. That saves a round of the loop.
-
-    Python 3.12 has ``eager_start`` for this, but not through a task factory. Call this in another task.
-    """
-    loop = task.get_loop()
-    # No public interface says what is ready. Other threads only append, so the first one stays the first.
-    ready: Any = getattr(loop, "_ready", ())
-    if len(ready) == 1 and getattr(ready[0]._callback, "__self__", None) is task:  # noqa: SLF001 - as above
-        starter: Any = asyncio.current_task(loop)
-        asyncio._leave_task(loop, starter)  # noqa: SLF001 - documented for those who extend asyncio
-        try:
-            ready.popleft()._run()  # noqa: SLF001 - what the loop does
-        finally:
-            asyncio._enter_task(loop, starter)  # noqa: SLF001 - as above

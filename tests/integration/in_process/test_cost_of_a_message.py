@@ -74,7 +74,7 @@ async def nothing(number: int) -> int:
     return number
 
 
-async def test_a_step_without_a_past_takes_three_rounds_of_the_loop_and_no_matching(tmp_path, monkeypatch):
+async def test_a_step_without_a_past_takes_four_rounds_of_the_loop_and_no_matching(tmp_path, monkeypatch):
     rounds, loop = [], asyncio.get_running_loop()
     async with Participant(Walker("one"), folder=tmp_path) as participant:
         await participant.wait_idle()
@@ -83,7 +83,7 @@ async def test_a_step_without_a_past_takes_three_rounds_of_the_loop_and_no_match
         with calls() as names:
             await participant.call("walker/one", Parcel(50))
     steps = [place for place, name in enumerate(names) if name == "nothing"]
-    assert min(sum(start < each <= end for each in rounds) for start, end in itertools.pairwise(steps)) == 3
+    assert min(sum(start < each <= end for each in rounds) for start, end in itertools.pairwise(steps)) == 4
     step = shortest_round(names, "nothing")
     assert len(step) <= 227, step
     assert not [name for name in step if name.startswith(("Matcher", "Facts", "Places"))]

@@ -14,7 +14,6 @@ import asyncio
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
 from participant.effects.entries import State
-from participant.runtime.base.tasks import begin_if_idle
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Coroutine, Iterator
@@ -76,7 +75,7 @@ class RunningStep:
         self.source: StepSource | None = None
         """The output stream of the latest attempt."""
         self.has_started = False
-        """Whoever has started its task has returned from that."""
+        """Whether ``create_task`` has returned. An eager task factory runs the step before that."""
         self.calling = False
         """Whether its function is running."""
         self.pausing = False
@@ -105,10 +104,9 @@ class RunningSteps:
         return iter([*self.by_token.values(), *self.hanging])
 
     def start(self, step: RunningStep, work: Work) -> None:
-        """Give a step its task. Its first waiter is there already, since the task may begin at once."""
+        """Create a step's task. Register its first waiter beforehand, since an eager task starts immediately."""
         self.by_token[step.token] = step
         step.task = asyncio.get_running_loop().create_task(self._run(step, work), name=f"step {step.call.name}")
-        begin_if_idle(step.task)
         step.has_started = True
 
     async def _run(self, step: RunningStep, work: Work) -> Known:
