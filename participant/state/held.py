@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import enum
 import gc
-import sys
 from types import FunctionType, ModuleType
 from typing import TYPE_CHECKING, Any, Final
 
@@ -25,6 +24,7 @@ from participant.state.cells import ObjectCell, PlainCell, WholeCell
 from participant.state.history import DELETED, MISSING
 from participant.state.keyed_state import KeyedState
 from participant.state.long.values import LongCell
+from participant.state.refcounts import UNSHARED, reference_counts
 from participant.state.warn_once import warn_once
 from protocol.limits import HELD_VALUES_MAX
 
@@ -32,13 +32,6 @@ if TYPE_CHECKING:
     from participant.state.fields import AgentState
 
 _NO_STATE: Final = (str, bytes, int, float, type(None), type, enum.Enum, FunctionType, ModuleType)
-
-
-def _counts(objects: list[Any]) -> list[int]:
-    return [*map(sys.getrefcount, objects)]
-
-
-_ALONE: Final = _counts([[]])[0]
 
 
 def commit_and_keep(state: AgentState) -> None:
@@ -84,7 +77,7 @@ def _apply_value(cell: ObjectCell) -> None:
 
 
 def _apply_keyed(cell: KeyedState[Any, Any]) -> None:
-    if _counts([cell.data])[0] > _ALONE + 1:
+    if reference_counts([cell.data])[0] > UNSHARED + 1:
         cell.data = dict(cell.data)  # an active iterator references the old dict
     writes = cell.writes
     live = cell.live
@@ -112,7 +105,7 @@ def _is_held(level: list[Any], *, own: int) -> bool:
     """Whether any mutable part of `level[0]` is referenced elsewhere. The field itself has `own` references to it."""
     seen: set[int] = set()
     while level:
-        if any(count > _ALONE + own and _can_change(level[at]) for at, count in enumerate(_counts(level))):
+        if any(count > UNSHARED + own and _can_change(level[at]) for at, count in enumerate(reference_counts(level))):
             return True
         seen.update(map(id, level))
         level = [part for parent in level for part in _parts(parent) if id(part) not in seen]

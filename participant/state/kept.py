@@ -18,25 +18,17 @@ Nested objects and array elements cost several microseconds to check, so they ar
 
 from __future__ import annotations
 
-import sys
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final
 
 from participant.state.long.watch import NEAR_MAX, Watch, inner_holders, is_sampled, quick_watch
+from participant.state.refcounts import UNSHARED, reference_counts
 from participant.state.warn_once import warn_once
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from participant.state.history import Cell
-
-
-def _counts(objects: list[Any]) -> list[int]:
-    return [*map(sys.getrefcount, objects)]
-
-
-_ALONE: Final = _counts([[]])[0]
-"""The reference count of an object held only by the list passed to `_counts`. Depends on the Python version."""
 
 
 class _Reference:
@@ -53,26 +45,26 @@ class _Reference:
         """Whether a task read the object after its turn had ended."""
         self.turns = 0
         """Turns committed since the object was retained."""
-        self.own = _ALONE
+        self.own = UNSHARED
         """The object's reference count once user code has released it."""
         self.stored: object = None
         """The field's committed form when the turn began."""
 
     def begin(self) -> bool:
         """A turn begins. Returns whether the program still has the object."""
-        (count,) = _counts(self.objects)
+        (count,) = reference_counts(self.objects)
         if count <= self.own:
             return False
         if self.watch is None:
             self.watch = quick_watch(self.objects[0], with_arrays=True)
-            self.own += _counts(self.objects)[0] - count
+            self.own += reference_counts(self.objects)[0] - count
         self.stored = self.cell.committed_form(self.key)
         return True
 
     def forget_parts(self) -> None:
         """Take a new baseline when the next turn starts."""
         self.watch = None
-        self.own = _ALONE
+        self.own = UNSHARED
 
 
 class Kept:
@@ -94,7 +86,7 @@ class Kept:
             own: How many references the field has to it.
             items: Also look at the items of lists and dicts. Those of long ones are shared between turns.
         """
-        if _counts(level)[0] > _ALONE + own and self._add(cell, key, level[0]):
+        if reference_counts(level)[0] > UNSHARED + own and self._add(cell, key, level[0]):
             return True
         if cell.turns & (cell.turns - 1):  # check nested objects only when the turn count is a power of two
             return False
@@ -104,7 +96,10 @@ class Kept:
             # Each of these has one reference from the object that it is in.
             level = [part for parent in level for part in inner_holders(parent, items=items)][:budget]
             budget -= len(level)
-            held = [count > _ALONE + 1 and self._add(cell, key, level[at]) for at, count in enumerate(_counts(level))]
+            held = [
+                count > UNSHARED + 1 and self._add(cell, key, level[at])
+                for at, count in enumerate(reference_counts(level))
+            ]
             retained = retained or any(held)
             level = [part for part, is_held in zip(level, held, strict=True) if not is_held]
         return retained

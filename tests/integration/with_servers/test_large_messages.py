@@ -146,7 +146,7 @@ async def test_a_broker_that_drops_in_silence_is_named_and_gets_smaller_pieces(t
 
 
 async def test_a_broker_that_hangs_up_on_large_packets_gets_smaller_ones(tmp_path, monkeypatch):
-    monkeypatch.setattr(mqtt._Client, "packet_bytes", property(lambda _: None, lambda *_: None))
+    monkeypatch.setattr(mqtt.MqttClient, "packet_bytes", property(lambda _: None, lambda *_: None))
     async with broker(tmp_path, limit="max_packet_size 100000") as made, shop(tmp_path) as world:
         await world.join("front", Front("main"), transport=made.url)
         await world.join("back", Back("main"), sinks=[MemorySink("pictures")], transport=made.url)

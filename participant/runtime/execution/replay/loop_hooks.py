@@ -25,6 +25,7 @@ from participant.agents.context import Context
 from participant.agents.replay.history import LIMIT, PAUSE
 from participant.agents.replay.lanes import LANE, NO_LANE, ONE_LANE
 from participant.agents.steps.rules import INNER
+from participant.runtime.base.asyncio_internals import expire_with_timer, timeout_handle
 from participant.runtime.execution.replay.order import Wait
 from participant.runtime.execution.replay.run import run_of
 from participant.runtime.execution.replay.strands import ThreadStrand
@@ -134,10 +135,9 @@ def _see_limits_that_are_over() -> None:
 
     def with_a_timer(self: Any, when: float | None) -> None:  # noqa: ANN401 - nothing public leads to its timer
         reschedule(self, when)
-        handle = getattr(self, "_timeout_handler", None)
+        handle = timeout_handle(self)
         if handle is not None and when is not None and not isinstance(handle, _Timer) and _turn() is not None:
-            handle.cancel()
-            self._timeout_handler = asyncio.get_running_loop().call_at(when, self._on_timeout)
+            expire_with_timer(self, when)
 
     asyncio.Timeout.reschedule = with_a_timer  # type: ignore[method-assign]
 

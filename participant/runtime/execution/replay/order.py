@@ -31,6 +31,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from participant.agents.hosting.cancelling import MARK
 from participant.agents.replay.history import LIMIT, PAUSE, Sight
+from participant.runtime.base.asyncio_internals import awaited_future
 from participant.runtime.execution.replay.strands import Strands, waits_outside
 from protocol.limits import PAUSES_RECORDED_MAX, REPLAY_PATIENCE_SECONDS, SIGHTS_MAX
 
@@ -170,7 +171,7 @@ class Order:
         if not self.tasks:
             return self._added
         tasks = list(islice(self.tasks, _TASKS_AT_REST_MAX))
-        waiters = [getattr(task, "_fut_waiter", None) for task in tasks if not task.done()]
+        waiters = [awaited_future(task) for task in tasks if not task.done()]
         if None in waiters or len(tasks) == _TASKS_AT_REST_MAX:
             return None
         return (self._added, waiters) if waiters else self._added
@@ -335,8 +336,7 @@ class Order:
         """Whether all tasks are blocked on a future."""
         idle = True
         for task in list(islice(self.tasks, _TASKS_LOOKED_AT)):
-            # Nothing public tells whether a task waits. anyio reads this attribute, too.
-            waiter = getattr(task, "_fut_waiter", None)
+            waiter = awaited_future(task)
             if waiter is None or waiter.done():
                 idle = False
                 if task.done():

@@ -17,17 +17,16 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-import gc
-import inspect
 import threading
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakSet, WeakValueDictionary
 
 from participant.agents.replay.lanes import OF_A_TASK
+from participant.runtime.base.asyncio_internals import awaited_future, coroutine_frames
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
+    from collections.abc import Callable, Iterable
     from types import FrameType
 
 _OF_ASYNCIO: Final = frozenset({"asyncio.tasks", "asyncio.taskgroups", "asyncio.locks", "asyncio.queues"})
@@ -115,7 +114,7 @@ class Strands:
 
     def end(self, in_calls: Iterable[asyncio.Task[Any]], *, cut_off: bool) -> None:
         """Cancel the tasks that end with the run. `cut_off` means it failed, or was parked, cancelled or abandoned."""
-        joining = [task for task in self.lanes.values() if cut_off and any(map(_joins_a_queue, _frames(task)))]
+        joining = [task for task in self.lanes.values() if cut_off and any(map(_joins_a_queue, coroutine_frames(task)))]
         for task in (*in_calls, *joining):
             if not task.cancelling() and not task.get_loop().is_closed():
                 task.cancel()
@@ -123,7 +122,7 @@ class Strands:
     def work_outside(self, tasks: Iterable[asyncio.Task[Any]]) -> bool:
         """Whether any of these tasks waits for a socket, or for a thread that does not itself wait in a call."""
         blocked = {id(thread.awaited) for thread in self._threads if not all(task.done() for task in thread.calls)}
-        return any(waits_outside(task) and id(getattr(task, "_fut_waiter", None)) not in blocked for task in tasks)
+        return any(waits_outside(task) and id(awaited_future(task)) not in blocked for task in tasks)
 
     def is_unaware(self, child: object) -> bool:
         """Whether a child is still running as if the turn were not cancelled."""
@@ -132,18 +131,18 @@ class Strands:
 
 def waits_outside(task: asyncio.Task[Any]) -> bool:
     """Whether a task waits for a thread or a socket, and not for other tasks or a timer."""
-    waiter = getattr(task, "_fut_waiter", None)
+    waiter = awaited_future(task)
     for_a_task = isinstance(waiter, asyncio.Task) or hasattr(waiter, OF_A_TASK)
     if task.done() or for_a_task or type(waiter).__module__ in _OF_ASYNCIO:
         return False
-    frames = [*_frames(task)]
+    frames = [*coroutine_frames(task)]
     # Frameworks subclass `asyncio.Queue` with their own wait methods, so check the instance as well as the module.
     return not frames or not (_is_of_a_queue(frames[-1]) or frames[-1].f_globals.get("__name__") in _OF_ASYNCIO)
 
 
 def waits_for_a_queue(task: asyncio.Task[Any]) -> bool:
     """Whether a task is in ``get``, ``put`` or ``join``."""
-    return any(map(_is_of_a_queue, _frames(task)))
+    return any(map(_is_of_a_queue, coroutine_frames(task)))
 
 
 def _joins_a_queue(frame: FrameType) -> bool:
@@ -152,20 +151,3 @@ def _joins_a_queue(frame: FrameType) -> bool:
 
 def _is_of_a_queue(frame: FrameType) -> bool:
     return isinstance(frame.f_locals.get("self"), asyncio.Queue)
-
-
-def _frames(task: asyncio.Task[Any]) -> Iterator[FrameType]:
-    """Of the coroutines in which a task waits, the outermost first."""
-    inner: Any = task.get_coro()
-    while True:
-        if type(inner).__name__ == "async_generator_asend":
-            # No attribute leads from an ``async for`` to its generator.
-            inner = next(filter(inspect.isasyncgen, gc.get_referents(inner)), None)
-        if getattr(inner, "cr_frame", None) is not None:
-            yield inner.cr_frame
-            inner = inner.cr_await
-        elif getattr(inner, "ag_frame", None) is not None:
-            yield inner.ag_frame
-            inner = inner.ag_await
-        else:
-            return

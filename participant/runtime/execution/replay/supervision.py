@@ -11,6 +11,7 @@ import logging
 from typing import TYPE_CHECKING, Any, cast
 
 from participant.agents.steps.rules import TurnSteps
+from participant.runtime.base.asyncio_internals import has_unretrieved_error
 from participant.runtime.execution.replay.strands import waits_for_a_queue
 from protocol.limits import STRANDS_PATIENCE_SECONDS
 
@@ -30,13 +31,8 @@ def end_parked(context: Context, handler: asyncio.Task[Any] | None) -> None:
 
 def watch_strand(context: Context, handler: asyncio.Task[Any] | None, child: asyncio.Task[Any]) -> None:
     """Monitor a child task that ended after a call raised, in case its exception is never retrieved."""
-    if handler is not None and _is_unheeded(child):
-        _insist(lambda: context.closed or not _is_unheeded(child) or _fail_if_stuck(context, handler, child))
-
-
-def _is_unheeded(task: asyncio.Task[Any]) -> bool:
-    # Nothing public tells whether a task has an error that nobody has taken.
-    return getattr(task, "_log_traceback", False)
+    if handler is not None and has_unretrieved_error(child):
+        _insist(lambda: context.closed or not has_unretrieved_error(child) or _fail_if_stuck(context, handler, child))
 
 
 def _fail_if_stuck(context: Context, handler: asyncio.Task[Any], dead: asyncio.Task[Any]) -> bool:

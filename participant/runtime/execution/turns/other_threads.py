@@ -9,13 +9,14 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import threading
-from concurrent.futures import Future, ThreadPoolExecutor, wait
-from contextlib import contextmanager
+from concurrent.futures import Future, wait
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from participant.agents.hosting.running import IN_THREAD
 from participant.agents.steps.nested import top_of
 from participant.agents.steps.rules import INNER
+from participant.runtime.base.asyncio_internals import running_loop_or_none
+from participant.runtime.base.pool_internals import exempt_from_limit
 from participant.runtime.base.threads import DaemonThreads
 from participant.runtime.execution.replay.run import run_of
 from participant.runtime.execution.replay.strands import this_thread
@@ -25,13 +26,12 @@ from participant.state.warn_once import warn_once
 from protocol.errors import LocalProtocolError
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator
+    from collections.abc import Awaitable, Callable
 
     from participant.agents.context import Context
 
 _LOOK_SECONDS: Final = 1.0
 """How often a waiting thread checks whether the loop has closed, in which case nothing would wake it."""
-_resizing: Final = threading.Lock()
 
 
 class OtherThreads:
@@ -60,7 +60,7 @@ class OtherThreads:
 
     def result_of(self, answer: Future[Any]) -> Any:  # noqa: ANN401 - the call's own
         """Block until the future is done, and return its result."""
-        with DaemonThreads.not_counted(), _not_counted(pool_of_turns(self._loop)):
+        with DaemonThreads.not_counted(), exempt_from_limit(pool_of_turns(self._loop)):
             while not wait((answer,), _LOOK_SECONDS).done:
                 if self._loop.is_closed():
                     raise asyncio.CancelledError
@@ -68,7 +68,7 @@ class OtherThreads:
 
     def later(self, context: Context, call: Callable[[], Awaitable[Any]]) -> Awaitable[Any]:
         """Return an awaitable that makes the call from whichever thread or loop awaits it."""
-        if asyncio._get_running_loop() is None:  # noqa: SLF001 - the public one raises
+        if running_loop_or_none() is None:
             warn_once(
                 f"an agent of kind {context.self_id.partition('/')[0]} starts a step, call or question in a thread. It "
                 "does not run until it is awaited. In a thread, write ctx.blocking.step(...)"
@@ -116,28 +116,3 @@ class OtherThreads:
 
         self._loop.call_soon_threadsafe(begin, context=contextvars.Context())
         return answer
-
-
-def _runs_in(pool: ThreadPoolExecutor) -> bool:
-    # A pool lists a new thread only after starting it, and holds this lock in between.
-    with pool._shutdown_lock:  # noqa: SLF001 - see `_not_counted`
-        return threading.current_thread() in pool._threads  # noqa: SLF001 - see `_not_counted`
-
-
-@contextmanager
-def _not_counted(pool: object) -> Iterator[None]:
-    """Let the pool of ``asyncio.to_thread`` have one more thread meanwhile. Nothing public does that."""
-    if not isinstance(pool, ThreadPoolExecutor) or not _runs_in(pool):
-        yield
-        return
-    with _resizing, pool._shutdown_lock:  # noqa: SLF001 - see above
-        pool._max_workers += 1  # noqa: SLF001 - see above
-        while pool._idle_semaphore.acquire(blocking=False):  # noqa: SLF001 - see above
-            pass  # it also counts threads that have found more work at once
-        if not pool._shutdown and not pool._work_queue.empty():  # noqa: SLF001 - see above
-            pool._adjust_thread_count()  # noqa: SLF001 - see above
-    try:
-        yield
-    finally:
-        with _resizing:
-            pool._max_workers -= 1  # noqa: SLF001 - see above

@@ -27,7 +27,7 @@ import math
 import socket
 import ssl
 from collections import defaultdict, deque
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import TYPE_CHECKING, Final
 from urllib.parse import SplitResult, unquote, urlsplit
 
 import aiomqtt
@@ -44,6 +44,7 @@ from participant.runtime.network.transports.large_frames import (
     keep_buffer_short,
     pieces,
 )
+from participant.runtime.network.transports.mqtt_client import MqttClient
 from participant.runtime.network.transports.packet_size import SMALL_BYTES, PacketSize
 from protocol.errors import ConfigError
 from protocol.ids import NAME_PATTERN, ClusterName, ParticipantId
@@ -69,8 +70,6 @@ OUTBOX_FRAMES_MAX: Final = 1_024
 frame, whatever its size, and each frame waits for all before it, even for those of an old incarnation. Without this
 limit, a busy computer falls half a minute behind."""
 PUBLISHED_AT_ONCE: Final = 64
-READ_AT_ONCE: Final = 128
-"""Packets read per loop iteration. The stock client needs several iterations per packet, and each may run turns."""
 STEADY_SECONDS: Final = 10.0
 """A connection must last this long to reset the reconnect backoff."""
 GREETING_SECONDS: Final = 0.2
@@ -147,74 +146,6 @@ class _NotSubscribed(aiomqtt.MqttError):
     """The broker has refused the subscription, and has kept the connection."""
 
 
-class _Client(aiomqtt.Client):
-    """An aiomqtt client that reads packets in batches, and exposes broker limits and denied publishes."""
-
-    packet_bytes: int | None = None
-    """The Maximum Packet Size in the broker's CONNACK."""
-
-    def __init__(self, *arguments: Any, **more: Any) -> None:  # noqa: ANN401 - as aiomqtt's
-        super().__init__(*arguments, **more)
-        self.delivered = False
-        """Set whenever a message arrives. The owner may clear it."""
-        self.refused: set[str] = set()
-        """Topics whose last greeting the broker has refused."""
-        self._greetings: dict[int, str] = {}
-        """Packet id -> topic, until the PUBACK comes."""
-        self._greeting_qos = 1
-
-    async def __aenter__(self) -> Self:
-        try:
-            return await super().__aenter__()
-        except (aiomqtt.MqttError, asyncio.CancelledError):
-            # aiomqtt leaves the socket open after a CONNACK timeout, and keeps it alive if the CONNACK arrives late.
-            self._client.on_disconnect = None  # aiomqtt's callback raises after a cancellation.
-            self._client.disconnect()
-            raise
-
-    def _on_connect(self, *arguments: Any, **more: Any) -> None:  # noqa: ANN401 - as paho's
-        self.packet_bytes = getattr(arguments[-1], "MaximumPacketSize", None)
-        # Paho keeps to neither of these limits by itself, and a broker disconnects whoever goes beyond them.
-        self._greeting_qos = getattr(arguments[-1], "MaximumQoS", 1)
-        self._client._max_inflight_messages = getattr(arguments[-1], "ReceiveMaximum", 20)  # noqa: SLF001 - its setter refuses now
-        self._client.loop_read = self._read_many  # type: ignore[method-assign]  # aiomqtt calls it for a readable socket
-        super()._on_connect(*arguments, **more)
-
-    def greet(self, topic: str) -> None:
-        """Publish an empty payload. If the broker refuses it, that is logged, and noted in `refused`."""
-        self._greetings[self._client.publish(topic, b"", qos=self._greeting_qos).mid] = topic
-
-    def _on_publish(self, client: Any, userdata: Any, mid: int, reason_code: Any, properties: Any) -> None:  # noqa: ANN401 - as paho's
-        topic = self._greetings.pop(mid, "")
-        if not reason_code.is_failure:
-            self.refused.discard(topic)
-        elif topic not in self.refused:
-            self.refused.add(topic)
-            log.warning(
-                "the MQTT broker refuses our messages to %s (%s); allow them in its access rules", topic, reason_code
-            )
-        super()._on_publish(client, userdata, mid, reason_code, properties)
-
-    def _read_many(self, max_packets: int = 1) -> Any:  # noqa: ANN401 - as paho's
-        code = None
-        for _ in range(READ_AT_ONCE):
-            waiting = len(self.messages)
-            code = type(self._client).loop_read(self._client, max_packets)
-            if len(self.messages) == waiting:
-                break
-            self.delivered = True
-        return code
-
-    def take_waiting(self) -> list[aiomqtt.Message]:
-        """The messages that have been read already."""
-        return [self._queue.get_nowait() for _ in range(len(self.messages))]
-
-    @property
-    def bytes_to_come(self) -> int:
-        """Number of bytes remaining in the packet that is being received."""
-        return self._client._in_packet["to_process"]  # noqa: SLF001 - paho does not show it
-
-
 class MqttTransport:
     """One participant's `protocol.ports.Transport`."""
 
@@ -229,7 +160,7 @@ class MqttTransport:
         self._wake = asyncio.Event()
         self._drained = asyncio.Event()
         self._drained.set()
-        self._client: _Client | None = None
+        self._client: MqttClient | None = None
         self._started: asyncio.Future[None] | None = None
         self._greeted_at: dict[str, float] = {}
         self._size = PacketSize(f"{settings.host}:{settings.port}")
@@ -373,15 +304,15 @@ class MqttTransport:
                     log.warning("MQTT broker %s:%s: %s; retrying", self._settings.host, self._settings.port, error)
             await asyncio.sleep(backoff.next())
 
-    async def _subscribe(self, client: _Client) -> None:
+    async def _subscribe(self, client: MqttClient) -> None:
         topic = f"{self._root}/+/{self._me}"
         for code in await client.subscribe(topic, qos=0):
             if getattr(code, "is_failure", False):
                 raise _NotSubscribed(f"no subscription to {topic} ({code}); allow it in the broker's access rules")
 
-    def _make_client(self) -> _Client:
+    def _make_client(self) -> MqttClient:
         settings = self._settings
-        client = _Client(
+        client = MqttClient(
             settings.host,
             settings.port,
             username=settings.username,
@@ -396,11 +327,11 @@ class MqttTransport:
         client.pending_calls_threshold = 2 * PUBLISHED_AT_ONCE  # the client warns if there are more
         return client
 
-    async def _carry(self, client: _Client) -> None:
+    async def _carry(self, client: MqttClient) -> None:
         self._client = client
         self._size.connected(client.packet_bytes)
         self._written = self._confirmed = 0
-        connection = client._client.socket()  # noqa: SLF001 - aiomqtt does not show it
+        connection = client.socket()
         if connection is not None:
             keep_from_children(connection.fileno())
             keep_buffer_short(connection)
@@ -438,18 +369,18 @@ class MqttTransport:
                 if self._sink is not None:
                     self._sink.peer_disconnected(peer, "no connection to the broker")
 
-    async def _round_trip(self, client: _Client) -> None:
+    async def _round_trip(self, client: MqttClient) -> None:
         # The client has no call for MQTT's own ping. Every broker answers this request, and it changes nothing.
         await client.unsubscribe(f"{self._root}/{self._me}/{self._me}", timeout=math.inf)
 
-    async def _ping(self, client: _Client, pings: Pings) -> None:
+    async def _ping(self, client: MqttClient, pings: Pings) -> None:
         written = self._written
         await self._round_trip(client)
         pings.heard = True
         self._confirmed = written
         self._check_rules(client)
 
-    def _check_rules(self, client: _Client) -> None:
+    def _check_rules(self, client: MqttClient) -> None:
         """Check that our last greeting to ourselves arrived, then greet again, since ACLs may change at any time."""
         own = self._topic(self._me)
         deaf = not client.delivered and own not in client.refused
@@ -464,7 +395,7 @@ class MqttTransport:
     def _topic(self, peer: str) -> str:
         return f"{self._root}/{self._me}/{peer}"
 
-    async def _fail_when_silent(self, client: _Client, pings: Pings) -> None:
+    async def _fail_when_silent(self, client: MqttClient, pings: Pings) -> None:
         clock = asyncio.get_running_loop().time
         while True:
             await pings.silence()

@@ -35,6 +35,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from participant.logs.parts import PartName, Stretch, WritesAtOnce
+from participant.runtime.base.asyncio_internals import may_have_ready_callbacks
 from participant.runtime.base.threads import PromptThread
 from protocol.errors import FencedError, LimitExceeded, StoreError
 from protocol.limits import KIB, LOG_BATCH_TARGET_BYTES, LOG_RECORD_BYTES_MAX, LOG_UNSYNCED_SECONDS
@@ -140,7 +141,7 @@ class Log:
         if not self.writing and not self._closed and self.failure is None:
             self.writing = True
             loop = asyncio.get_running_loop()
-            if last and not getattr(loop, "_ready", True):
+            if last and not may_have_ready_callbacks(loop):
                 contextvars.Context().run(self._step, self._write)
             else:
                 loop.call_soon(self._gather, 0, context=contextvars.Context())
@@ -170,8 +171,7 @@ class Log:
         """Let ready work append its records first, so that a turn can share the sync of its input."""
         loop = asyncio.get_running_loop()
         waiting = self._waiting
-        # No public interface says whether the loop has more to do. A loop without this field gets all rounds.
-        gathers = self._sync_due and rounds < _GATHER_ROUNDS and getattr(loop, "_ready", True) and len(waiting) == 1
+        gathers = self._sync_due and rounds < _GATHER_ROUNDS and may_have_ready_callbacks(loop) and len(waiting) == 1
         if gathers and (
             waiting[0].count < _GATHER_RECORDS or (self.has_turns and PartName.INPUTS in waiting[0].records)
         ):

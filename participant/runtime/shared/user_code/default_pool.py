@@ -13,6 +13,8 @@ from typing import TYPE_CHECKING, Any
 from participant.agents.replay.lanes import LANE, NO_LANE
 from participant.agents.steps.nested import InnerContext
 from participant.agents.steps.rules import IN_STEP, INNER
+from participant.runtime.base.asyncio_internals import default_executor
+from participant.runtime.base.pool_internals import is_asyncio_default
 from participant.state.fields import TURN_CONTEXT
 
 if TYPE_CHECKING:
@@ -23,15 +25,14 @@ def split_default_pool(loop: asyncio.AbstractEventLoop) -> None:
     """Leave asyncio's pool to the turns, and give all other code a second one. A pool of the program's own stays."""
     if not isinstance(loop, asyncio.BaseEventLoop):
         return
-    # Nothing public tells whether the program has set one.
-    pool = getattr(loop, "_default_executor", None) or ThreadPoolExecutor(thread_name_prefix="asyncio")
-    if type(pool) is ThreadPoolExecutor and getattr(pool, "_thread_name_prefix", "") == "asyncio":
+    pool = default_executor(loop) or ThreadPoolExecutor(thread_name_prefix="asyncio")
+    if is_asyncio_default(pool):
         loop.set_default_executor(_Split(pool))
 
 
-def pool_of_turns(loop: asyncio.AbstractEventLoop) -> object:
+def pool_of_turns(loop: asyncio.AbstractEventLoop) -> ThreadPoolExecutor | None:
     """The pool in which ``asyncio.to_thread`` runs the functions of turns; None: there is none, or it is not known."""
-    pool = getattr(loop, "_default_executor", None)
+    pool = default_executor(loop)
     return pool.of_turns if isinstance(pool, _Split) else pool
 
 
