@@ -25,6 +25,7 @@ from collections import deque
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
+from participant.runtime.execution.turns.guarded_tasks import LoopGuard
 from simulations.world.event_queue import SECOND
 
 if TYPE_CHECKING:
@@ -247,6 +248,7 @@ class SimulatedLoop(base_events.BaseEventLoop):
                     continue
         self._tasks.clear()
         super().close()
+        LoopGuard.unpatch_process_if_unused()  # a killed participant never releases its guard
 
     # --- what asyncio and handlers call -------------------------------------------------------------------------------
 

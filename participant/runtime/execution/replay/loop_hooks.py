@@ -16,7 +16,7 @@ import contextlib
 import contextvars
 import gc
 from concurrent.futures import ThreadPoolExecutor
-from functools import cache, partial
+from functools import partial
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, Final
 from zlib import crc32
@@ -83,12 +83,9 @@ def in_own_lane(make: Callable[..., asyncio.Task[Any]], variables: contextvars.C
 
 
 def watch_timers(loop: asyncio.AbstractEventLoop) -> None:
-    """See the timers and threads of handlers on this loop from now on. A second call costs next to nothing."""
+    """Intercept the timers and threads of handlers on this loop. Idempotent and cheap."""
     if isinstance(loop.call_at, _Setter):
         return
-    keep_order_of_coroutines(_turn)
-    _see_limits_that_are_over()
-    _see_collections()
     with contextlib.suppress(AttributeError):  # a loop that takes no attributes: its timers are not seen
         loop.call_at = _Setter(loop.call_at, loop.time)  # type: ignore[method-assign,assignment]
         loop.run_in_executor = partial(_in_pool, loop.run_in_executor)  # type: ignore[method-assign,assignment]
@@ -98,18 +95,49 @@ def watch_timers(loop: asyncio.AbstractEventLoop) -> None:
             loop.call_later = _Setter(loop.call_later, float)  # type: ignore[method-assign,assignment]
 
 
-@cache
-def _see_collections() -> None:
-    """The collector runs finalizers in the middle of any code, and that of an HTTP client starts a task.
+def unwatch_timers(loop: asyncio.AbstractEventLoop) -> None:
+    """Undo `watch_timers`. A hook that another library has wrapped since stays, and passes all calls through."""
+    for name in ("call_at", "call_later", "run_in_executor", "call_soon_threadsafe"):
+        hook = getattr(loop, name)
+        if isinstance(hook, _Setter):
+            restore_method(loop, name, hook.original)
+        elif isinstance(hook, partial) and hook.func in {_in_pool, _from_any_thread}:
+            restore_method(loop, name, hook.args[0])
 
-    As a lane, this task would shift the numbers of all later ones in only one run. Each would then get its neighbour's
-    UUIDs, and get its neighbour's answer from a model.
+
+def restore_method(loop: asyncio.AbstractEventLoop, name: str, original: object) -> None:
+    """Remove a wrapper from a loop object. `original` is the class's method, or another library's wrapper."""
+    delattr(loop, name)
+    if getattr(loop, name) != original:
+        setattr(loop, name, original)
+
+
+def patch_process() -> contextlib.ExitStack:
+    """Install the hooks that all event loops of the process share. Closing the result removes them."""
+    undo = contextlib.ExitStack()
+    undo.callback(_order_coroutines())
+    undo.callback(_intercept_expired_timeouts())
+    undo.callback(_track_collections())
+    return undo
+
+
+def _track_collections() -> Callable[[], None]:
+    """Track when the garbage collector runs. Return a function that undoes this.
+
+    Finalizers run in the middle of arbitrary code, and an HTTP client's starts a task. If that task got a lane, all
+    later lanes would be renumbered in this run only. Each would then get its neighbour's UUIDs and model responses.
     """
 
-    def note(phase: str, _: object) -> None:
+    def on_collection(phase: str, _: object) -> None:
         _collecting[:] = [get_ident()] if phase == "start" else []
 
-    gc.callbacks.append(note)
+    def undo() -> None:
+        with contextlib.suppress(ValueError):  # the application has cleared the list
+            gc.callbacks.remove(on_collection)
+        _collecting.clear()
+
+    gc.callbacks.append(on_collection)
+    return undo
 
 
 def _from_any_thread(real: Callable[..., Any], /, *call: object, **options: object) -> object:
@@ -128,27 +156,34 @@ def _in_pool(real: Callable[..., Any], executor: object, func: Callable[..., obj
     return thread.start(partial(real, executor), func, *arguments)
 
 
-@cache
-def _see_limits_that_are_over() -> None:
-    """`asyncio.timeout` sets no timer if its time has passed, as after a garbage collection. In a turn it gets one."""
+def _intercept_expired_timeouts() -> Callable[[], None]:
+    """Give every `asyncio.timeout` in a turn a timer. Return a function that undoes this.
+
+    asyncio sets none if the deadline has already passed, for example after a garbage collection pause.
+    """
     reschedule = asyncio.Timeout.reschedule
 
-    def with_a_timer(self: Any, when: float | None) -> None:  # noqa: ANN401 - nothing public leads to its timer
+    def with_a_timer(self: asyncio.Timeout, when: float | None) -> None:
         reschedule(self, when)
         handle = timeout_handle(self)
         if handle is not None and when is not None and not isinstance(handle, _Timer) and _turn() is not None:
             expire_with_timer(self, when)
 
+    def undo() -> None:
+        if asyncio.Timeout.reschedule is with_a_timer:
+            asyncio.Timeout.reschedule = reschedule  # type: ignore[method-assign]
+
     asyncio.Timeout.reschedule = with_a_timer  # type: ignore[method-assign]
+    return undo
 
 
 class _Setter:
     """Wraps ``call_at`` or ``call_later``. `now` returns the value of their first argument that means no delay."""
 
-    __slots__ = ("_now", "_set")
+    __slots__ = ("_now", "original")
 
     def __init__(self, real: Callable[..., asyncio.TimerHandle], now: Callable[[], float]) -> None:
-        self._set = real
+        self.original = real
         self._now = now
 
     def __call__(
@@ -161,7 +196,7 @@ class _Setter:
         turn = _turn()
         kind = None if turn is None else _KINDS.get(getattr(callback, "__module__", ""))
         if turn is None or kind is None:
-            return self._set(when, callback, *arguments, context=context)
+            return self.original(when, callback, *arguments, context=context)
         if callback.__module__ == _ANYIO:
             callback = partial(_end_scope, callback)
         lane = turn.current_lane()
@@ -170,7 +205,7 @@ class _Setter:
         while (position := (kind, lane.name, lane.count(kind), b"")) in order.timers:
             pass  # a timer from before a commit keeps its number
         timer = _Timer(order, Wait(position, when - self._now()), callback, arguments)
-        timer.handle = self._set(when, timer.run_out, context=context)
+        timer.handle = self.original(when, timer.run_out, context=context)
         if (task := asyncio.current_task()) is not None:
             order.add_task(task)
         if len(order.timers) > 1:
@@ -254,16 +289,22 @@ class _InOrder(set[Any]):
         return iter(self._items)
 
 
-def keep_order_of_coroutines(in_turn: Callable[[], object]) -> None:
-    """Have `asyncio.as_completed` start a turn's coroutines in the order in which it gets them.
+def _order_coroutines() -> Callable[[], None]:
+    """Make `asyncio.as_completed` start a turn's coroutines in the given order. Return a function that undoes this.
 
     A wrapper would miss programs that have imported the function by its name. So its module gets a ``set`` of its own.
     """
 
     def make(items: Iterable[Any] = ()) -> set[Any]:
-        if not in_turn():
+        if not _turn():
             return set(items)
         listed = list(items)
         return _InOrder(listed) if any(map(asyncio.iscoroutine, listed)) else set(listed)
 
-    vars(asyncio.tasks).setdefault("set", make)
+    def undo() -> None:
+        if namespace.get("set") is make:
+            del namespace["set"]
+
+    namespace = vars(asyncio.tasks)
+    namespace.setdefault("set", make)
+    return undo

@@ -8,16 +8,24 @@ crashing the process. The application's own factory keeps working, and tasks out
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Coroutine
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, ClassVar
+from weakref import WeakSet
 
 from participant.agents.context import Context
 from participant.agents.replay.lanes import LANE, NO_LANE
 from participant.agents.steps.rules import IN_STEP
-from participant.runtime.execution.replay.loop_hooks import in_own_lane, watch_timers
-from participant.runtime.shared.user_code.default_pool import split_default_pool
+from participant.runtime.execution.replay.loop_hooks import (
+    in_own_lane,
+    patch_process,
+    restore_method,
+    unwatch_timers,
+    watch_timers,
+)
+from participant.runtime.shared.user_code.default_pool import restore_default_pool, split_default_pool
 from participant.runtime.shared.user_code.exits import EXITS, contained
 from participant.runtime.shared.user_code.watch import WATCH
 from participant.state.fields import TURN_CONTEXT
@@ -30,17 +38,75 @@ if TYPE_CHECKING:
     from participant.runtime.shared.user_code.watch import Watch
 
 
-def guard_tasks() -> None:
-    """Guard the tasks that turns start on the running loop from now on. A second call costs next to nothing."""
-    loop = asyncio.get_running_loop()
-    watch_timers(loop)
-    if type(loop.get_task_factory()) is not _Factory:
-        if not isinstance(loop.set_task_factory, _Installer):
-            with suppress(AttributeError):  # a loop that takes no attributes gets ours back with each turn
-                loop.set_task_factory = _Installer(loop.set_task_factory)  # type: ignore[method-assign]
-        install = loop.set_task_factory
-        (install if isinstance(install, _Installer) else _Installer(install))(loop.get_task_factory())
-        split_default_pool(loop)
+class LoopGuard:
+    """One participant's use of the asyncio hooks: the task factory, the timer hooks and the turns' thread pool.
+
+    A loop's hooks are removed when its last guard is released, and the process-wide ones when no loop has a guard.
+    """
+
+    _lock: ClassVar = threading.RLock()
+    _active: ClassVar[WeakSet[LoopGuard]] = WeakSet()
+    """Weak, so that a participant that is never closed does not keep its loop alive."""
+    _process_patches: ClassVar[ExitStack | None] = None
+
+    def __init__(self) -> None:
+        self.loop: asyncio.AbstractEventLoop | None = None
+
+    def install(self) -> None:
+        """Install any missing hooks on the running loop. Cheap enough to call for every turn."""
+        loop = asyncio.get_running_loop()
+        is_first_call = self.loop is None
+        if is_first_call:
+            with self._lock:
+                self.loop = loop
+                self._active.add(self)
+                if LoopGuard._process_patches is None:
+                    LoopGuard._process_patches = patch_process()
+        watch_timers(loop)
+        if is_first_call or type(loop.get_task_factory()) is not _Factory:
+            _install_factory(loop)
+            split_default_pool(loop)
+
+    def release(self) -> None:
+        """Remove the hooks that no other participant needs. Idempotent."""
+        loop = self.loop
+        if loop is None:
+            return
+        with self._lock:
+            self.loop = None
+            self._active.discard(self)
+            if not any(guard.loop is loop for guard in self._active):
+                _remove_factory(loop)
+                unwatch_timers(loop)
+                restore_default_pool(loop)
+            self.unpatch_process_if_unused()
+
+    @classmethod
+    def unpatch_process_if_unused(cls) -> None:
+        """Remove the process-wide hooks, unless a loop that is still open has a guard."""
+        with cls._lock:
+            in_use = any(guard.loop is not None and not guard.loop.is_closed() for guard in cls._active)
+            if cls._process_patches is not None and not in_use:
+                cls._process_patches.close()
+                cls._process_patches = None
+
+
+def _install_factory(loop: asyncio.AbstractEventLoop) -> None:
+    current = loop.set_task_factory
+    installer = current if isinstance(current, _Installer) else _Installer(current)
+    with suppress(AttributeError):  # on a loop that takes no attributes, each turn reinstalls the factory
+        loop.set_task_factory = installer  # type: ignore[method-assign]
+    installer(loop.get_task_factory())
+
+
+def _remove_factory(loop: asyncio.AbstractEventLoop) -> None:
+    installer: object = loop.set_task_factory
+    if isinstance(installer, _Installer):
+        restore_method(loop, "set_task_factory", installer.original)
+    factory: object = loop.get_task_factory()
+    if isinstance(factory, _Factory):
+        factory.outermost = False  # a library may still hold it, and chain to it later
+        loop.set_task_factory(factory.wrapped)
 
 
 def agent_of(task: asyncio.Task[Any]) -> str:
@@ -52,24 +118,24 @@ class _Installer:
     """Wraps ``set_task_factory`` to keep our factory outermost. Tracing libraries set theirs at any time."""
 
     def __init__(self, real: Callable[..., None]) -> None:
-        self._real = real
+        self.original = real
         self._newest: _Factory | None = None
 
     def __call__(self, factory: Any) -> None:  # noqa: ANN401 - asyncio's own
         ours = factory if type(factory) is _Factory else _Factory(factory)
         if factory is not None and not callable(factory):
-            self._real(factory)  # it raises
+            self.original(factory)  # it raises
         # The new factory may chain to our previous one, which must not register the same task again.
         if self._newest is not None:
             self._newest.outermost = False
         ours.outermost = True
         self._newest = ours
-        self._real(ours)
+        self.original(ours)
 
 
 class _Factory:
     def __init__(self, before: Callable[..., Any] | None) -> None:
-        self._before = before
+        self.wrapped = before
         self.outermost = True
 
     def __call__(self, loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> Any:  # noqa: ANN401 - asyncio's own
@@ -89,8 +155,8 @@ class _Factory:
         return task
 
     def _make(self, loop: asyncio.AbstractEventLoop, coroutine: Any, options: dict[str, Any], task: Any = None) -> Any:  # noqa: ANN401 - as above
-        if self._before is not None:
-            return self._before(loop, coroutine, **options)
+        if self.wrapped is not None:
+            return self.wrapped(loop, coroutine, **options)
         if task is None:
             return asyncio.Task(coroutine, loop=loop, **options)
         task.__init__(coroutine, loop=loop, **options)

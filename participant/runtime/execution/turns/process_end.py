@@ -16,7 +16,6 @@ import logging
 from typing import TYPE_CHECKING
 
 from participant.runtime.base.part import Part
-from participant.runtime.execution.turns.guarded_tasks import guard_tasks
 from participant.runtime.execution.turns.suspects import Suspects
 
 if TYPE_CHECKING:
@@ -44,7 +43,7 @@ class ProcessEnd(Part):
         del effect
         if self._alarm is None:
             self._alarm = _Alarm(self._all_cancelled)
-            guard_tasks()
+            self._scheduler.loop_guard.install()
             if self._folder is not None and self._scheduler.suspects is None:
                 self._scheduler.suspects = Suspects(self._folder, self._clock.now())
 

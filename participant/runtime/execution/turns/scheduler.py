@@ -45,7 +45,7 @@ from participant.runtime.execution.turns.blocking import BlockingTurns
 from participant.runtime.execution.turns.calls import CallRunner
 from participant.runtime.execution.turns.cancelling import Cancelling
 from participant.runtime.execution.turns.commits import Commits
-from participant.runtime.execution.turns.guarded_tasks import agent_of, guard_tasks
+from participant.runtime.execution.turns.guarded_tasks import LoopGuard, agent_of
 from participant.runtime.execution.turns.only_waiting import waits_of
 from participant.runtime.shared.user_code.exits import EXITS, contained
 from participant.runtime.shared.user_code.tracebacks import traceback_of
@@ -153,6 +153,7 @@ class TurnScheduler(Part):
         self._commits = Commits(self, None if steps is None else steps.dispatcher)
         self.calls.commit = self._commits.commit
         self.calls.may_send = self._runs_here
+        self.loop_guard = LoopGuard()
         self.paused = False
         """While set, no turn starts. Running turns continue."""
         self.held = NO_SHARDS
@@ -440,6 +441,11 @@ class TurnScheduler(Part):
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
+
+    async def close(self) -> None:
+        """Stop, and release the asyncio hooks."""
+        self.stop()
+        self.loop_guard.release()
 
     def halt(self) -> None:
         """Abandon all running turns, and begin none until `start`.
@@ -984,7 +990,7 @@ class TurnScheduler(Part):
     # --- turns that await ---------------------------------------------------------------------------------------------
 
     def _hand_over(self, runner: _Runner, turn: Turn, worker: _Worker, variables: contextvars.Context) -> None:
-        guard_tasks()
+        self.loop_guard.install()
         if worker.unmark is None and self.suspects is not None:
             worker.unmark = self.suspects.awaits(turn.envelope)
         self._busy[worker] = runner.host

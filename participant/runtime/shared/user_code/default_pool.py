@@ -1,7 +1,7 @@
-"""Keeps turns from using up the threads that the participant needs for its disk and for looking up names.
+"""Gives turns their own thread pool, so that they cannot starve the participant's disk I/O and DNS lookups.
 
-``asyncio.to_thread`` uses the loop's default pool, which has as few as five threads. If one handler's tools hung in all
-of them, no other agent could take a step, and no log could be cut short.
+``asyncio.to_thread`` uses the loop's default pool, which can have as few as five threads. If one handler's tools hung
+in all of them, no other agent could run a step, and no log could be truncated.
 """
 
 from __future__ import annotations
@@ -22,33 +22,45 @@ if TYPE_CHECKING:
 
 
 def split_default_pool(loop: asyncio.AbstractEventLoop) -> None:
-    """Leave asyncio's pool to the turns, and give all other code a second one. A pool of the program's own stays."""
+    """Route the turns' work to a separate pool, unless the application has set its own default executor."""
     if not isinstance(loop, asyncio.BaseEventLoop):
         return
     pool = default_executor(loop) or ThreadPoolExecutor(thread_name_prefix="asyncio")
     if is_asyncio_default(pool):
-        loop.set_default_executor(_Split(pool))
+        loop.set_default_executor(_RoutingPool(pool))
+
+
+def restore_default_pool(loop: asyncio.AbstractEventLoop) -> None:
+    """Undo `split_default_pool`. Does not wait for the turns' threads, which may hang."""
+    pool = default_executor(loop)
+    if isinstance(pool, _RoutingPool):
+        loop.set_default_executor(pool.original)
+        pool.turn_pool.shutdown(wait=False)
 
 
 def pool_of_turns(loop: asyncio.AbstractEventLoop) -> ThreadPoolExecutor | None:
-    """The pool in which ``asyncio.to_thread`` runs the functions of turns; None: there is none, or it is not known."""
+    """Return the pool in which ``asyncio.to_thread`` runs the functions of turns, if it is known."""
     pool = default_executor(loop)
-    return pool.of_turns if isinstance(pool, _Split) else pool
+    return pool.turn_pool if isinstance(pool, _RoutingPool) else pool
 
 
-class _Split(ThreadPoolExecutor):
-    def __init__(self, of_turns: ThreadPoolExecutor) -> None:
-        super().__init__(thread_name_prefix="asyncio-outside-turns")
-        self.of_turns = of_turns
+class _RoutingPool(ThreadPoolExecutor):
+    """Routes work by its caller, and has no threads itself. asyncio requires this base class."""
+
+    def __init__(self, original: ThreadPoolExecutor) -> None:
+        super().__init__()
+        self.original = original
+        self.turn_pool = ThreadPoolExecutor(thread_name_prefix="asyncio-turns")
 
     def submit(self, fn: Callable[..., Any], /, *args: Any, **more: Any) -> Future[Any]:  # noqa: ANN401 - the function's own
         inner = INNER.get()
         if isinstance(inner, InnerContext) and inner.pool is not None and LANE.get() is not NO_LANE:
             return inner.pool.submit(fn, *args, **more)
+        # Handler code has a lane, and a step's function sets `IN_STEP`. Anything else is not user code of a turn.
         if TURN_CONTEXT.get() is not None and (LANE.get() is not NO_LANE or (IN_STEP.get() and INNER.get() is None)):
-            return self.of_turns.submit(fn, *args, **more)
-        return super().submit(fn, *args, **more)
+            return self.turn_pool.submit(fn, *args, **more)
+        return self.original.submit(fn, *args, **more)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:  # noqa: FBT001, FBT002 - as its base
-        self.of_turns.shutdown(wait, cancel_futures=cancel_futures)
-        super().shutdown(wait, cancel_futures=cancel_futures)
+        self.turn_pool.shutdown(wait, cancel_futures=cancel_futures)
+        self.original.shutdown(wait, cancel_futures=cancel_futures)
