@@ -13,22 +13,24 @@ from protocol.errors import SnapshotError
 EXIT_LIVENESS: Final = 1
 EXIT_SAFETY: Final = 4
 EXIT_CRASH: Final = 70
-"""The simulator, or a machine in it, raised (EX_SOFTWARE)."""
+"""The simulator or the simulated code raised an exception (EX_SOFTWARE)."""
 EXITS: Final = {"": 0, "safety": EXIT_SAFETY, "liveness": EXIT_LIVENESS, "crash": EXIT_CRASH}
 """Kind of outcome -> exit code."""
 EPILOG: Final = (
-    "Exit codes: 0 all is well, 4 a safety invariant is broken, 1 a liveness one, 70 the simulator or a machine in it raised; "
-    "2 wrong usage or file, 3 no such file or test, 5 no Dask scheduler, 6 refused, 130 interrupted."
+    "Exit codes: 0 success, 4 safety violation, 1 liveness violation, 70 exception in the simulator or simulated code; "
+    "2 invalid usage or file, 3 no such file or test, 5 no Dask scheduler, 6 refused, 130 interrupted."
 )
 EPILOG_WORK: Final = (
-    "Exit codes: 0 done, also if the run fails; 70 the simulator itself raised; 2 wrong usage or file, 3 no such file or test, "
-    "6 there is nothing to do."
+    "Exit codes: 0 done, even if the run fails; 70 exception in the simulator; 2 invalid usage or file, "
+    "3 no such file or test, 6 nothing to do."
 )
-EPILOG_MUTANTS: Final = "Exit codes: 0 each is caught, 1 one is not; 70 the simulator itself raised; 2 wrong usage."
+EPILOG_MUTANTS: Final = (
+    "Exit codes: 0 all mutants were caught, 1 a mutant survived; 70 exception in the simulator; 2 invalid usage."
+)
 
 
 def exit_of(kinds: set[str]) -> int:
-    """The worst of these kinds of outcomes."""
+    """Return the exit code for the most severe of these outcome kinds."""
     return next((EXITS[kind] for kind in ("crash", "safety", "liveness") if kind in kinds), 0)
 
 
@@ -42,9 +44,9 @@ class Simulate(click.Group):
         except (click.ClickException, click.exceptions.Exit, click.Abort, Failure, SnapshotError, BrokenPipeError):
             raise
         except OSError as error:
-            place = f"{error.filename}: " if error.filename else ""
+            prefix = f"{error.filename}: " if error.filename else ""
             raise Failure(
-                Exit.USAGE, f"{place}{error.strerror or error}", "check the path, its permissions and the free space"
+                Exit.USAGE, f"{prefix}{error.strerror or error}", "check the path, its permissions and the free space"
             ) from error
         except Exception as error:  # noqa: BLE001 - the edge: a bug must not look like a liveness violation
             import traceback

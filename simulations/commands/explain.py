@@ -1,7 +1,7 @@
 """``cleancut simulate explain``: a run as a space-time diagram.
 
-Seed, options and faults determine a run, so it is carried out again with a recorder. They come from a replay file, or from the first line
-of a trace. A trace's last line tells whether this build still has the same run.
+A run is determined by its seed, options and faults, so it is simply executed again with a recorder attached. These
+inputs come from a replay file or a trace's first line. A trace's last line shows whether this build reproduces it.
 """
 
 from __future__ import annotations
@@ -27,16 +27,17 @@ if TYPE_CHECKING:
 @click.option(
     "--epoch",
     type=int,
-    help="Default: the violation's, else the last committed one (of those with messages in flight, if any).",
+    help="Default: the epoch of the violation, else the last committed one, preferring one with messages in flight.",
 )
-@click.option("--from", "begin", type=float, metavar="MS", help="Begin of the window. Default: before the cut.")
+@click.option("--from", "begin", type=float, metavar="MS", help="Start of the window. Default: before the cut.")
 @click.option("--to", "end", type=float, metavar="MS", help="End of the window. Default: after the cut.")
 def explain_command(
     file: Path | None, seed: int | None, out: Path | None, epoch: int | None, begin: float | None, end: float | None
 ) -> None:
     """Draw a run as a space-time diagram in SVG: messages, markers, the cut, what was in flight, and faults.
 
-    FILE is a replay file (run --save, or of your own agents) or a trace (run --trace). The picture has tooltips with ids and numbers.
+    FILE is a replay file (from run --save or a failing test) or a trace (from run --trace). Tooltips in the diagram
+    show ids and sequence numbers.
     """
     from simulations.commands.pictures.diagram import draw
     from simulations.commands.pictures.recorder import Recorder
@@ -46,22 +47,22 @@ def explain_command(
     from simulations.sweeps.seeds import drawn
 
     if (file is None) == (seed is None):
-        raise click.UsageError("name a FILE or a --seed, and not both")
+        raise click.UsageError("specify either a FILE or a --seed, and not both")
     window = _ns(begin), _ns(end)
     if file is not None:
-        what = load(file)
+        spec = load(file)
         target = out or file.with_name(file.name + ".svg")
     else:
         assert seed is not None
-        what = drawn(seed)
+        spec = drawn(seed)
         target = out or Path(f"seed-{seed}.svg")
-    if file is not None and what.user is not None:
-        _explain_test(file, what, target, (epoch, *window))
+    if file is not None and spec.user is not None:
+        _explain_test(file, spec, target, (epoch, *window))
         return
     recorder = Recorder()
-    outcome = run(what, recorder=recorder)
+    outcome = run(spec, recorder=recorder)
     if file is not None:
-        compare(str(file), what, outcome)
+        compare(str(file), spec, outcome)
     if not outcome.ok:
         click.echo(f"{outcome.kind}: {outcome.text}")
     try:
@@ -74,18 +75,18 @@ def explain_command(
     click.echo(f"{target}")
 
 
-def _explain_test(file: Path, what: Run, target: Path, window: tuple[int | None, ...]) -> None:
-    """Have the users' test draw the run of their agents."""
+def _explain_test(file: Path, spec: Run, target: Path, window: tuple[int | None, ...]) -> None:
+    """Draw a run of users' agents by rerunning the test that defines them."""
     from simulations.replay_files import compare
     from simulations.user_agents.location import EXPLAIN, WINDOW
     from simulations.user_agents.rerun import run_test
 
-    told = run_test(file, what, {EXPLAIN: str(target.absolute()), WINDOW: json.dumps(window)})
-    outcome = told.result()
-    compare(str(file), what, outcome)
+    report = run_test(file, spec, {EXPLAIN: str(target.absolute()), WINDOW: json.dumps(window)})
+    outcome = report.result()
+    compare(str(file), spec, outcome)
     if not outcome.ok:
         click.echo(f"{outcome.kind}: {outcome.text}")
-    for line in told.said:
+    for line in report.said:
         if line.startswith("not drawn: "):
             raise click.UsageError(line.removeprefix("not drawn: "))
         click.echo(line)

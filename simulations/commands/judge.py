@@ -1,4 +1,4 @@
-"""``cleancut simulate mutants`` and ``shrink``: for work on Cleancut and on the simulator."""
+"""``cleancut simulate mutants`` checks that the oracles catch deliberate bugs; ``shrink`` minimizes a failing run."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ if TYPE_CHECKING:
 
 
 @click.command("mutants", epilog=EPILOG_MUTANTS)
-@click.option("--seeds", type=click.IntRange(1), default=2000, show_default=True, help="Seeds for each, at most.")
-@click.option("--only", multiple=True, help="Only this one; may be repeated.")
-@click.option("--jobs", type=click.IntRange(1, 256), default=1, show_default=True, help="Processes.")
+@click.option("--seeds", type=click.IntRange(1), default=2000, show_default=True, help="Maximum seeds per mutant.")
+@click.option("--only", multiple=True, help="Test only this mutant; may be repeated.")
+@click.option("--jobs", type=click.IntRange(1, 256), default=1, show_default=True, help="Number of processes.")
 @click.option(
     "--write",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="Update the table in this file. Each search begins at the seed that the table has.",
+    help="Update the table in this file. Each search starts at the seed listed there.",
 )
 def mutants_command(seeds: int, only: tuple[str, ...], jobs: int, write: Path | None) -> None:
-    """Plant bugs, one after the other, and tell at which seed each is caught, and by what."""
+    """Inject known bugs (mutants) one at a time, and report which seed and oracle catch each."""
     from multiprocessing import get_context
 
     from simulations.mutants.catalog import MUTANTS, no_mutant
@@ -63,14 +63,14 @@ def _search(arguments: tuple[str, int, int]) -> Caught | None:
 @click.command("shrink", epilog=EPILOG_WORK)
 @click.argument("file", type=click.Path(path_type=Path))
 @click.option(
-    "--output", type=click.Path(dir_okay=False, path_type=Path), help="Default: FILE with .small before its end."
+    "--output", type=click.Path(dir_okay=False, path_type=Path), help="Default: FILE with the suffix .small.json."
 )
-@click.option("--trials", type=click.IntRange(2, 1_000_000), default=400, show_default=True, help="Runs at most.")
+@click.option("--trials", type=click.IntRange(2, 1_000_000), default=400, show_default=True, help="Maximum runs.")
 def shrink_command(file: Path, output: Path | None, trials: int) -> None:
-    """Make the failing run of a FILE as small as it gets; only what breaks the same invariant is kept.
+    """Minimize the failing run in FILE, keeping only reductions that violate the same invariant.
 
-    Kinds of faults go first, then single ones, then participants, time and limits of the world; of your own agents' runs also
-    messages from outside. The smallest so far is in the output file at any time: Ctrl-C keeps it.
+    Removes fault kinds, then individual faults, then reduces participants, duration and limits. For your own agents it
+    also removes start messages. The output file always holds the smallest run so far, so Ctrl-C is safe.
     """
     from simulations.options import describe_fault, encode_run
     from simulations.replay_files import load
@@ -78,46 +78,47 @@ def shrink_command(file: Path, output: Path | None, trials: int) -> None:
     from simulations.sweeps.shrink import Shrinker
     from simulations.user_agents.location import write
 
-    what = load(file)
+    spec = load(file)
     target = output or file.with_suffix(".small.json")
-    if what.user is not None:
-        _shrink_test(file, what, target, trials)
+    if spec.user is not None:
+        _shrink_test(file, spec, target, trials)
         return
-    outcome = run(what)
+    outcome = run(spec)
     if outcome.ok:
         raise _nothing(file)
     click.echo(f"{outcome.kind}: {outcome.text}")
     small = Shrinker(
-        what,
+        spec,
         outcome,
         tell=click.echo,
         trials_max=trials,
-        smaller=lambda found: write(target, found),
+        smaller=lambda reduced: write(target, reduced),
     ).shrink()
     target.write_bytes(encode_run(small))
     click.echo(
-        f"{len(what.faults)} faults became {len(small.faults)}, {what.options.nodes} participants {small.options.nodes}, "
-        f"{what.options.faults_ns / 1e9:.1f} s {small.options.faults_ns / 1e9:.1f} s"
+        f"{len(spec.faults)} faults became {len(small.faults)}, "
+        f"{spec.options.nodes} participants {small.options.nodes}, "
+        f"{spec.options.faults_ns / 1e9:.1f} s {small.options.faults_ns / 1e9:.1f} s"
     )
     for fault in small.faults:
         click.echo(f"  {describe_fault(fault)}")
     click.echo(f"cleancut simulate replay {shlex.quote(str(target))}")
 
 
-def _shrink_test(file: Path, what: Run, target: Path, trials: int) -> None:
-    """Have the users' test make the run of their agents smaller."""
+def _shrink_test(file: Path, spec: Run, target: Path, trials: int) -> None:
+    """Shrink a run of users' agents by rerunning the test that defines them."""
     from simulations.user_agents.location import OUTPUT, SHRINK
     from simulations.user_agents.rerun import run_test
 
-    told = run_test(file, what, {SHRINK: str(trials), OUTPUT: str(target.absolute())})
-    outcome = told.result()
+    report = run_test(file, spec, {SHRINK: str(trials), OUTPUT: str(target.absolute())})
+    outcome = report.result()
     if outcome.ok:
         raise _nothing(file)
     click.echo(f"{outcome.kind}: {outcome.text}")
-    for line in told.said:
+    for line in report.said:
         click.echo(line)
-    if told.smaller is None:
-        raise Failure(Exit.REFUSED, f"{file}: the same run is not the same twice", "see the test's own message")
+    if report.smaller is None:
+        raise Failure(Exit.REFUSED, f"{file}: the run is not reproducible", "see the test's failure message")
     click.echo(f"cleancut simulate replay {shlex.quote(str(target))}")
 
 

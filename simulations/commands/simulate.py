@@ -28,13 +28,13 @@ SEED: click.IntRange = click.IntRange(-(2**63), 2**63 - 1)
 def simulate() -> None:
     """Run seeded clusters under injected failures; replay and shrink what fails.
 
-    FILE is what `run --save`, `sweep --save` or a failing test of yours (`from cleancut import simulate`) has stored.
+    FILE is a replay file saved by `run --save`, `sweep --save` or a failing test (`from cleancut import simulate`).
     """
 
 
 @simulate.command("run", epilog=EPILOG)
-@click.option("--seed", type=SEED, required=True, help="Draws options and faults.")
-@click.option("--nodes", type=click.IntRange(2, 16), help="Participants.")
+@click.option("--seed", type=SEED, required=True, help="Seed from which options and faults are generated.")
+@click.option("--nodes", type=click.IntRange(2, 16), help="Number of participants.")
 @click.option(
     "--workload",
     type=click.Choice(
@@ -69,16 +69,16 @@ def simulate() -> None:
 @click.option(
     "--topology",
     type=click.Choice(["mesh", "ring", "line", "star", "random", "one-way", "isolated"]),
-    help="Who sends to whom.",
+    help="Which participants have channels to each other.",
 )
-@click.option("--faults", help='Only these kinds, separated by commas; "none" for none.')
-@click.option("--seconds", type=click.FloatRange(1, 3600), help="Virtual length of the phase with faults.")
+@click.option("--faults", help='Comma-separated fault kinds to inject, or "none".')
+@click.option("--seconds", type=click.FloatRange(1, 3600), help="Duration of the fault phase, in virtual seconds.")
 @click.option("--steps", type=click.IntRange(min=1000), help="Events after which the run counts as stuck.")
-@click.option("--mutant", default="", help="Plant this bug (`cleancut simulate mutants` lists them).")
+@click.option("--mutant", default="", help="Inject this known bug (`cleancut simulate mutants` lists them).")
 @click.option("--runtimes", is_flag=True, expose_value=False, help="Has no effect: the real drivers always run.")
 @click.option("--trace", type=click.Path(dir_okay=False, path_type=Path), help="Write every event to this file.")
 @click.option("--save", type=click.Path(dir_okay=False, path_type=Path), help="Write options and faults to this file.")
-@click.option("--json", "as_json", is_flag=True, help="One JSON document, nothing else.")
+@click.option("--json", "as_json", is_flag=True, help="Print only a JSON document.")
 def run_command(
     seed: int,
     nodes: int | None,
@@ -102,7 +102,8 @@ def run_command(
     asked_for = workload if workload in ASKED_FOR else ""
     if asked_for and (nodes, topology, faults, seconds) != (None, None, None, None):
         raise click.UsageError(
-            f"--workload {workload} draws its own worlds: leave out --nodes, --topology, --faults and --seconds"
+            f"--workload {workload} generates its own configuration: "
+            "leave out --nodes, --topology, --faults and --seconds"
         )
     if asked_for or (nodes is None and workload is None and topology is None):
         swept = drawn(seed, mutant, workload=asked_for)  # the run that a sweep has for this seed
@@ -120,52 +121,52 @@ def run_command(
         if chosen is not None:
             setattr(options, name, chosen)
     if swept is not None and faults is None and seconds is None:
-        what = swept
+        spec = swept
     else:
-        what = Run(options=options, faults=draw_faults(options, fault_kinds(faults)))
+        spec = Run(options=options, faults=draw_faults(options, fault_kinds(faults)))
     try:
-        check_run(what)
+        check_run(spec)
     except ValueError as error:
         raise click.UsageError(str(error)) from None
-    given = [
+    arguments = [
         f"--{name} {chosen}"
         for name, chosen in (("nodes", nodes), ("workload", workload), ("topology", topology))
         if chosen
     ]
-    given += [f"--{name} {chosen}" for name, chosen in (("seconds", seconds), ("steps", steps)) if chosen]
+    arguments += [f"--{name} {chosen}" for name, chosen in (("seconds", seconds), ("steps", steps)) if chosen]
     if faults is not None:
-        given.append(f"--faults {shlex.quote(faults)}")
+        arguments.append(f"--faults {shlex.quote(faults)}")
     if mutant:
-        given.append(f"--mutant {mutant}")
-    again = " ".join(["cleancut simulate run", f"--seed {seed}", *given])
+        arguments.append(f"--mutant {mutant}")
+    rerun_command = " ".join(["cleancut simulate run", f"--seed {seed}", *arguments])
     if save is not None:
         # Written before the run, too, so that the file is there even if this process dies.
-        save.write_bytes(encode_run(what))
-    outcome = _carry_out(what, trace=trace, as_json=as_json)
+        save.write_bytes(encode_run(spec))
+    outcome = _carry_out(spec, trace=trace, as_json=as_json)
     if save is not None:
-        save.write_bytes(encode_run(stored(what, outcome)))
-    _end(outcome, again, as_json=as_json)
+        save.write_bytes(encode_run(stored(spec, outcome)))
+    _end(outcome, rerun_command, as_json=as_json)
 
 
 @simulate.command("replay", epilog=EPILOG)
 @click.argument("file", type=click.Path(path_type=Path))
 @click.option("--trace", type=click.Path(dir_okay=False, path_type=Path), help="Write every event to this file.")
-@click.option("--json", "as_json", is_flag=True, help="One JSON document, nothing else.")
+@click.option("--json", "as_json", is_flag=True, help="Print only a JSON document.")
 def replay_command(file: Path, trace: Path | None, as_json: bool) -> None:  # noqa: FBT001 - click's shape
-    """Carry out the run of a FILE: a replay file or a trace.
+    """Repeat the run in FILE, which is a replay file or a trace.
 
-    If it is of your own agents, its test is started for it, which must still be there.
+    For a run of your own agents, this reruns the test that produced it, so that test must still exist.
     """
     from simulations.replay_files import compare, load
 
-    what = load(file)
-    outcome = _carry_out(what, trace=trace, as_json=as_json, file=file)
-    compare(str(file), what, outcome)
+    spec = load(file)
+    outcome = _carry_out(spec, trace=trace, as_json=as_json, file=file)
+    compare(str(file), spec, outcome)
     _end(outcome, f"cleancut simulate replay {shlex.quote(str(file))}", as_json=as_json)
 
 
 def fault_kinds(faults: str | None) -> list[str] | None:
-    """The value of ``--faults``."""
+    """Parse and validate ``--faults``."""
     from simulations.faults.injection import KINDS
 
     if faults is None:
@@ -174,37 +175,37 @@ def fault_kinds(faults: str | None) -> list[str] | None:
     for kind in kinds:
         if kind not in KINDS:
             raise click.BadParameter(
-                f"there is no kind {kind!r}; there are {', '.join(sorted(KINDS))}", param_hint="--faults"
+                f"unknown kind {kind!r}; choose from {', '.join(sorted(KINDS))}", param_hint="--faults"
             )
     return kinds
 
 
-def _carry_out(what: Run, *, trace: Path | None, as_json: bool, file: Path | None = None) -> Outcome:
+def _carry_out(spec: Run, *, trace: Path | None, as_json: bool, file: Path | None = None) -> Outcome:
     """Print options and faults, and run."""
     if not as_json:
-        click.echo(describe_options(what.options))
-        click.echo(f"faults: {len(what.faults)}" + "".join(f"\n  {describe_fault(fault)}" for fault in what.faults))
-        if what.user is not None:
-            click.echo(f"test: {what.user.test}")
-    if what.user is not None and file is not None:
+        click.echo(describe_options(spec.options))
+        click.echo(f"faults: {len(spec.faults)}" + "".join(f"\n  {describe_fault(fault)}" for fault in spec.faults))
+        if spec.user is not None:
+            click.echo(f"test: {spec.user.test}")
+    if spec.user is not None and file is not None:
         from simulations.user_agents.location import TRACE
         from simulations.user_agents.rerun import run_test
 
-        return run_test(file, what, {TRACE: str(trace.absolute()) if trace is not None else os.devnull}).result()
+        return run_test(file, spec, {TRACE: str(trace.absolute()) if trace is not None else os.devnull}).result()
     from simulations.replay_files import begin_trace, end_trace
     from simulations.run import run
 
     with trace.open("w", encoding="utf-8") if trace is not None else nullcontext() as opened:
         if opened is not None:
-            begin_trace(opened, what)
-        outcome = run(what, trace_file=opened)
+            begin_trace(opened, spec)
+        outcome = run(spec, trace_file=opened)
         if opened is not None:
             end_trace(opened, outcome)
     return outcome
 
 
-def _end(outcome: Outcome, again: str, *, as_json: bool) -> None:
-    """Print the outcome."""
+def _end(outcome: Outcome, rerun_command: str, *, as_json: bool) -> None:
+    """Print the outcome and exit with its code."""
     if as_json:
         click.echo(json.dumps(msgspec.to_builtins(outcome)))
     else:
@@ -212,12 +213,12 @@ def _end(outcome: Outcome, again: str, *, as_json: bool) -> None:
         if not outcome.ok:
             click.echo("last events:\n" + "\n".join(line[:200] for line in outcome.last))
             click.echo(f"{outcome.kind}: {outcome.text}")
-            click.echo(again)
+            click.echo(rerun_command)
     sys.exit(EXITS[outcome.kind])
 
 
 def describe_outcome(outcome: Outcome) -> str:
-    """The numbers of a run."""
+    """Format a run's statistics."""
     fired = ", ".join(f"{kind} {count}" for kind, count in outcome.fired.items()) or "none"
     return (
         f"{outcome.events} events in {outcome.virtual_ns / 1e9:.1f} virtual s; epochs: {outcome.commits} committed, "
@@ -227,7 +228,7 @@ def describe_outcome(outcome: Outcome) -> str:
 
 
 def _register() -> None:
-    """Commands that live in files of their own."""
+    """Register the subcommands defined in other modules."""
     from simulations.commands.explain import explain_command
     from simulations.commands.judge import mutants_command, shrink_command
     from simulations.commands.moment import from_command

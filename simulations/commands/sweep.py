@@ -1,4 +1,7 @@
-"""``cleancut simulate sweep``."""
+"""``cleancut simulate sweep``: runs a range of seeds, locally or on Dask, and aggregates the results.
+
+A probe is a counter for a rare state that runs should reach. A mutant is a deliberately injected bug.
+"""
 
 from __future__ import annotations
 
@@ -46,13 +49,13 @@ class SeedRange(click.ParamType[range]):
 @click.option("--seeds", type=SeedRange(), required=True, help="First and last seed, such as 0..999.")
 @click.option("--jobs", type=click.IntRange(1, 256), help="Processes on this machine.  [default: 1]")
 @click.option("--dask", metavar="URL", help="Run on this Dask cluster instead, such as tcp://host:8786.")
-@click.option("--seconds", type=click.FloatRange(min=1), help="Begin no seed after this long.")
-@click.option("--stop-at", type=click.IntRange(min=1), metavar="N", help="Begin no seed after N failures.")
-@click.option("--keep-going", is_flag=True, help="Run all seeds, whatever fails (the default).")
+@click.option("--seconds", type=click.FloatRange(min=1), help="Stop starting new seeds after this many seconds.")
+@click.option("--stop-at", type=click.IntRange(min=1), metavar="N", help="Stop starting new seeds after N failures.")
+@click.option("--keep-going", is_flag=True, help="Run all seeds regardless of failures (the default).")
 @click.option(
     "--save", type=click.Path(file_okay=False, path_type=Path), help="Store failing seeds' replay files in this folder."
 )
-@click.option("--mutant", default="", help="Plant this bug in every run (`cleancut simulate mutants` lists them).")
+@click.option("--mutant", default="", help="Inject this bug in every run (`cleancut simulate mutants` lists them).")
 @click.option(
     "--workload",
     type=click.Choice(
@@ -78,7 +81,8 @@ class SeedRange(click.ParamType[range]):
         ]
     ),
     help="Run only worlds with this workload. No seed has it otherwise. "
-    "With `all`, half of the seeds have one of those that are not mixed, waiters, undo or left-out, and most others a world with recovery.",
+    "With `all`, half of the seeds have one of those that are not mixed, waiters, undo or left-out, "
+    "and most others a world with recovery.",
 )
 @click.option("--runtimes", is_flag=True, expose_value=False, help="Has no effect: the real drivers always run.")
 @click.option("--probes/--no-probes", default=False, help="Fail, with 1, if a rare state was not reached.")
@@ -96,10 +100,11 @@ def sweep_command(
     probes: bool,  # noqa: FBT001 - click's shape
     as_json: bool,  # noqa: FBT001 - click's shape
 ) -> None:
-    """Run many seeds and add up what came of them.
+    """Run many seeds and summarize the results.
 
-    Ctrl-C ends it with the sums so far. A process that dies is named with its seed, and the others go on. With --dask the seeds
-    run on a cluster's workers, which need this very build of Cleancut (`pip install 'cleancut[dask]'`); the sums are the same.
+    Ctrl-C stops and prints the totals so far. If a process dies, its seed is reported and the others continue.
+    With --dask (`pip install distributed`), seeds run on a cluster whose workers need the identical build of Cleancut.
+    The totals are the same either way.
     """
     from simulations.mutants.catalog import MUTANTS, no_mutant
     from simulations.sweeps.coverage import WANTED_PROBES
@@ -107,23 +112,23 @@ def sweep_command(
     from simulations.sweeps.seeds import Totals, missing_probes
 
     if keep_going and stop_at is not None:
-        raise click.UsageError("--keep-going and --stop-at exclude each other")
+        raise click.UsageError("--keep-going and --stop-at are mutually exclusive")
     if dask is not None and jobs is not None:
-        raise click.UsageError("--jobs are this machine's; with --dask the cluster's workers decide")
+        raise click.UsageError("--jobs cannot be combined with --dask; the cluster's workers decide the parallelism")
     if probes and workload not in {None, ALL}:
         raise click.UsageError(
-            "--probes asks for the rare states of all workloads: say --workload all, or leave it out"
+            "--probes checks the rare states of all workloads: use --workload all, or omit --workload"
         )
     if mutant and mutant not in MUTANTS:
         raise click.BadParameter(no_mutant(mutant), param_hint="--mutant")
     if save is not None:
         save.mkdir(parents=True, exist_ok=True)
     totals = Totals()
-    shown = Shown(totals, len(seeds), silent=as_json)
+    progress = Shown(totals, len(seeds), silent=as_json)
 
     def wanted() -> Iterator[int]:
         for seed in seeds:
-            if seconds is not None and shown.seconds >= seconds:
+            if seconds is not None and progress.seconds >= seconds:
                 return
             if stop_at is not None and totals.failures_count >= stop_at:
                 return
@@ -132,26 +137,31 @@ def sweep_command(
     interrupted = False
     failure: Failure | None = None
     try:
-        _carry_out(_outcomes(wanted(), jobs or 1, dask, mutant, workload), totals, shown, save, mutant, workload)
+        _carry_out(_outcomes(wanted(), jobs or 1, dask, mutant, workload), totals, progress, save, mutant, workload)
     except KeyboardInterrupt:
         interrupted = True
     except Failure as error:
         failure = error
     finally:
-        shown.close()
+        progress.close()
     missing = missing_probes(totals, WANTED_PROBES) if probes and not interrupted and failure is None else []
     if failure is not None and not totals.seeds:
         raise failure
     if as_json:
         if failure is None:
-            click.echo(json.dumps(_document(totals, shown.seconds, missing, interrupted=interrupted)))
+            click.echo(json.dumps(_document(totals, progress.seconds, missing, interrupted=interrupted)))
     else:
-        _tell(totals, shown.seconds, missing, save, mutant, workload)
+        _tell(totals, progress.seconds, missing, save, mutant, workload)
         if interrupted:
             click.echo(f"interrupted after {totals.seeds} of {len(seeds)} seeds")
     if failure is not None:
         raise failure
-    code = exit_of(set(totals.kinds)) or (INTERRUPTED if interrupted else EXIT_LIVENESS if missing else 0)
+    code = exit_of(set(totals.kinds))
+    if not code:
+        if interrupted:
+            code = INTERRUPTED
+        elif missing:
+            code = EXIT_LIVENESS
     sys.exit(code)
 
 
@@ -171,7 +181,7 @@ def _outcomes(
 def _carry_out(
     outcomes: Generator[Outcome | None],
     totals: Totals,
-    shown: Shown,
+    progress: Shown,
     save: Path | None,
     mutant: str,
     workload: str | None,
@@ -181,12 +191,12 @@ def _carry_out(
             if outcome is not None:
                 totals.add(outcome)
                 if not outcome.ok:
-                    shown.failed(outcome, _saved(outcome, save, mutant, workload) if save is not None else "")
-            shown.moved()
+                    progress.failed(outcome, _saved(outcome, save, mutant, workload) if save is not None else "")
+            progress.moved()
 
 
 def _saved(outcome: Outcome, folder: Path, mutant: str, workload: str | None) -> str:
-    """Store the run of a failing seed; its file."""
+    """Save a failing seed's replay file, and return its path."""
     from simulations.replay_files import stored
     from simulations.sweeps.seeds import drawn
     from simulations.user_agents.location import write
@@ -213,12 +223,12 @@ def _file_of(outcome: Outcome, folder: Path) -> Path:
     return folder / f"seed-{outcome.seed}.json"
 
 
-def _document(totals: Totals, took: float, missing: list[str], *, interrupted: bool) -> dict[str, Any]:
+def _document(totals: Totals, elapsed: float, missing: list[str], *, interrupted: bool) -> dict[str, Any]:
     return {
         "seeds": totals.seeds,
         "events": totals.events,
         "virtual_seconds": totals.virtual_ns / 1e9,
-        "seconds": took,
+        "seconds": elapsed,
         "commits": totals.commits,
         "aborts": totals.aborts,
         "recorded": totals.recorded,
@@ -226,14 +236,14 @@ def _document(totals: Totals, took: float, missing: list[str], *, interrupted: b
         "probes": dict(sorted(totals.probes.items())),
         "fired": dict(sorted(totals.fired.items())),
         "failed": dict(sorted(totals.failed.items())),
-        "failures": [{"seed": each.seed, "kind": each.kind, "text": each.text} for each in totals.failures],
+        "failures": [{"seed": failure.seed, "kind": failure.kind, "text": failure.text} for failure in totals.failures],
         "probes_missing": missing,
         "interrupted": interrupted,
     }
 
 
 RAREST: Final = 5
-"""Rare states that are named; `--json` has all of them, with the faults, hundreds by now."""
+"""How many of the rarest states are printed. `--json` lists all of them, and the faults."""
 
 
 def _counted(totals: Totals) -> str:
@@ -248,11 +258,12 @@ def _counted(totals: Totals) -> str:
 
 
 def _tell(
-    totals: Totals, took: float, missing: list[str], save: Path | None, mutant: str, workload: str | None
+    totals: Totals, elapsed: float, missing: list[str], save: Path | None, mutant: str, workload: str | None
 ) -> None:
     click.echo(
-        f"{totals.seeds} seeds in {took:.1f} s: {totals.seeds / took:.1f} seeds/s, {totals.events / took:,.0f} events/s, "
-        f"{totals.virtual_ns / 1e9 / took:.0f} virtual s/s\n"
+        f"{totals.seeds} seeds in {elapsed:.1f} s: {totals.seeds / elapsed:.1f} seeds/s, "
+        f"{totals.events / elapsed:,.0f} events/s, "
+        f"{totals.virtual_ns / 1e9 / elapsed:.0f} virtual s/s\n"
         f"epochs: {totals.commits} committed, {totals.aborts} aborted; {totals.recorded} messages in flight at cuts\n"
         f"{_counted(totals)}\n"
         f"digest over all runs: {totals.digest}"
@@ -261,16 +272,15 @@ def _tell(
         click.echo(f"probes never reached: {', '.join(missing)}")
     if not totals.failures:
         return
-    click.echo(
-        f"failed: {totals.failures_count} ({', '.join(f'{what} {count}' for what, count in sorted(totals.failed.items()))})"
-    )
+    counts = ", ".join(f"{name} {count}" for name, count in sorted(totals.failed.items()))
+    click.echo(f"failed: {totals.failures_count} ({counts})")
     for outcome in totals.failures:
         click.echo(f"seed {outcome.seed}: {outcome.kind} {outcome.text}")
     if len(totals.failures) < totals.failures_count:
-        click.echo(f"and {totals.failures_count - len(totals.failures)} of greater seeds")
+        click.echo(f"and {totals.failures_count - len(totals.failures)} more with higher seeds")
     if save is not None:
         click.echo(f"cleancut simulate replay {_file_of(totals.failures[0], save)}")
     else:
-        # Among all workloads the number of a seed is not enough to run it again.
+        # With --workload all, the seed alone does not identify a run, so print a command for every failure.
         for outcome in totals.failures if workload == ALL else totals.failures[:1]:
             click.echo(_again(outcome, mutant, workload))

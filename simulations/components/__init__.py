@@ -1,1 +1,1 @@
-"""Small worlds of their own: the Raft library, the collector, and other ways of checkpointing."""
+"""Standalone simulations: Raft, retention, transports, database restores and alternative checkpointing strategies."""

@@ -1,14 +1,21 @@
-"""A database that is restarted, promoted, put back and copied under its workers: ``python -m simulations.components.restores 10000``.
+"""Simulates a PostgreSQL database that is restarted, promoted, restored and copied while workers use it.
 
-The large world's oracles take each commit as lasting, so these faults have a world of their own. The product's witness, ledger rows
-and recovery run in it, with their own statements. A fault, or another process, may come before any statement. The oracle gives each
-commit a number, and knows which of them each database has and each process has seen:
+Run it with ``python -m simulations.components.restores 10000``. The main simulator's oracles assume that commits are
+permanent, so these faults need a separate simulation. It runs the real ledger storage, recovery and *witness* (the
+code that detects a replaced database), with their own statements. A fault or another process may precede any statement.
 
-* Nothing is committed on a database that has lost a commit, until a gap is open. The excuses are those that the manual lists.
-* No process goes on where something that it has seen is missing.
-* Nobody uses a copy before it is in dry-run.
-* Restarts and lossless failovers end no process, and open no gap, unless a member fails to answer the roll call.
-* After the operator's command a worker runs. A planned switchover, and one that a member does not survive, need no operator.
+Terms: a `Site` identifies a server and database, and the `Mark` is the stored record of the last known site. The
+*stamp* fences writes to a database that has changed. The *beat* counts ledger writes. A *gap* is a period whose steps
+may have run without being recorded. In a *roll call*, each member checks that a new primary has its last commits.
+
+The oracle numbers every commit, and tracks which ones each database contains and each process has seen. It checks:
+
+* Nothing is committed on a database that has lost a commit until a gap is open, except as listed in the manual.
+* No process continues on a database that lacks a commit it has seen.
+* No process uses a copy before it is in dry-run mode.
+* Restarts and lossless failovers stop no process and open no gap, unless a member fails to answer the roll call.
+* A worker runs after the operator's recovery command. A planned switchover, and one that a member does not survive,
+  need no operator.
 """
 
 from __future__ import annotations
@@ -54,7 +61,7 @@ _WAYS_BACK: Final = ("dump", "template", "data only", "point in time", "base bac
 
 
 class Violation(Exception):
-    """A rule of the module is broken."""
+    """One of the invariants listed in the module docstring is violated."""
 
 
 class _Database(LedgerTables):
@@ -101,7 +108,7 @@ class _Database(LedgerTables):
 
 
 class _Process:
-    """A worker or a command, and its `Pool`."""
+    """A worker or operator command. It acts as its own connection `Pool`, to inject faults before statements."""
 
     def __init__(self, world: World, where: str) -> None:
         self.world, self.where, self.pool = world, where, cast("Pool", self)
@@ -114,7 +121,7 @@ class _Process:
         self._dump = ""
         self.busy = self.began = self.alarmed = False
         self.met: frozenset[int] = frozenset()
-        """The ledger's commits that its last statement has found."""
+        """The ledger commits that were present when its last statement ran."""
         self.seen: frozenset[int] = frozenset()
 
     def run(self, statement: str, /, **values: object) -> Rows:
@@ -123,7 +130,7 @@ class _Process:
             world.step()
         database = world.databases[self.where]
         before, number = database.head, next(world.numbers)
-        found = database.execute(statement, values, number)
+        result = database.execute(statement, values, number)
         if database.head is not before:
             database.commits |= {number}
             database.members = self._members
@@ -132,7 +139,7 @@ class _Process:
             if self.where == _LIVE:
                 world.committed(database, recovers=statement is recovery.RECOVER)
         self.met = database.commits - world.beside_ledger
-        return found
+        return result
 
     def work(self) -> None:
         if not self.began:
@@ -144,15 +151,15 @@ class _Process:
         else:
             return
         if not self.seen <= self.met:
-            raise Violation("a process goes on without commits that it has seen")
+            raise Violation("a process continues without commits that it has seen")
         if self.where == _STAGING and read_fork(self.world.stores[_STAGING], _CLUSTER.keys) is None:
             raise Violation("a copy is used before it is in dry-run")
         self.seen, self.began = self.met, True
 
     def look(self) -> None:
-        found = self.rows.look(None)
-        self.election.looked(found, 0, 0)
-        self._dump = found.dump or ""
+        state = self.rows.look(None)
+        self.election.looked(state, 0, 0)
+        self._dump = state.dump or ""
 
     def _next_write(self) -> Write:
         """Take the lease, and make all running workers the members."""
@@ -170,7 +177,7 @@ class _Process:
 
 
 class World:
-    """One seed."""
+    """The databases, workers and oracle of one seed."""
 
     def __init__(self, seed: int) -> None:
         self.random, self.numbers = stream(seed, "restores"), itertools.count(1)
@@ -203,7 +210,7 @@ class World:
         return 2 * 10**18 + next(self.numbers) * 10**12
 
     def run(self) -> None:
-        """Raises `Violation`."""
+        """Inject random faults, then check recovery. Raises `Violation`."""
         for _ in range(_STEPS):
             self.step()
         self.healing = True
@@ -244,22 +251,22 @@ class World:
         raise Violation(f"nothing is committed {when}")
 
     def step(self) -> None:
-        """Let one thing happen."""
-        random, idle = self.random, [each for each in self._workers if not each.busy]
-        drawn, where = random.below(48), random.pick((_LIVE, *self.databases))
-        if drawn < 3:
+        """Perform one random action."""
+        random, idle = self.random, [worker for worker in self._workers if not worker.busy]
+        choice, where = random.below(48), random.pick((_LIVE, *self.databases))
+        if choice < 3:
             self._fault()
-        elif drawn == 3:
+        elif choice == 3:
             self._backups.append(deepcopy(self.databases[_LIVE]))
-        elif drawn == 4:
-            self._workers = [each for each in self._workers if each.busy or random.chance(1, 3)]
-        elif drawn == 5 and (self._suspect or where == _STAGING):
+        elif choice == 4:
+            self._workers = [worker for worker in self._workers if worker.busy or random.chance(1, 3)]
+        elif choice == 5 and (self._suspect or where == _STAGING):
             self._recover(where)
-        elif drawn == 6 and self._promoted:
+        elif choice == 6 and self._promoted:
             self._let_roll_call_expire()
-        elif drawn < 10 or not idle:
+        elif choice < 10 or not idle:
             self._start(where)
-        elif drawn < 18:
+        elif choice < 18:
             self._commit_beside_ledger(random.pick(idle))
         else:
             self._work(random.pick(idle))
@@ -288,7 +295,9 @@ class World:
         self.authors[number] = worker.id
 
     def _start(self, where: str) -> None:
-        self._workers.append(worker := _Process(self, where))
+        worker = _Process(self, where)
+        self._workers.append(worker)
+        # An alarmed worker has a legitimate reason to stop, so its error does not count as a false alarm.
         worker.alarmed = self._suspect or where == _STAGING
         self._work(worker)
 
@@ -303,14 +312,15 @@ class World:
                 self._workers.remove(worker)
             if not (worker.alarmed or waits):
                 raise Violation(f"a false alarm: {error}") from None
-            # To a process from before the last recovery, also on an unnoticed snapshot of that time, its gap covers all.
+            # If the process predates the last recovery, that recovery's gap already covers any loss it sees, even
+            # on an undetected snapshot from that time.
             if (
                 worker.where == _LIVE
                 and isinstance(error, FencedError)
                 and self._recovered <= worker.seen
                 and (worker.seen - worker.met) & self._confirmed
             ):
-                self._excused = False  # it has seen the loss, and must have told the others
+                self._excused = False  # it detected the loss, so it must have notified the others
         worker.busy = False
 
     def _recover(self, where: str) -> None:
@@ -319,7 +329,7 @@ class World:
         recovery.recover_rows(pool, _CLUSTER, self.stores[where], read, at=self.wall(), copy=where == _STAGING)
 
     def committed(self, database: _Database, *, recovers: bool) -> None:
-        """Judge a write to the live database."""
+        """Check a write to the live database against the invariants."""
         self.counts["recoveries" if recovers else "commits"] += 1
         if recovers:
             ledger = Ledger(_CLUSTER.name)
@@ -332,28 +342,28 @@ class World:
             self._confirmed = frozenset()
             self._suspect = False
         elif not self._confirmed <= database.commits and not self._excused:
-            raise Violation("the cluster goes on after a loss, without a gap")
+            raise Violation("the cluster continues after a loss, without a gap")
         self._confirmed |= database.commits
         self._promoted = False
         self._standby = None
 
     def _alarm(self) -> None:
         self._suspect = True
-        for each in self._workers:
-            each.alarmed = True
+        for worker in self._workers:
+            worker.alarmed = True
 
     def _fault(self) -> None:
         random, live = self.random, self.databases[_LIVE]
         kind = random.pick(("restart", "restart", "failover", "failover", "copy", "put back", "put back"))
-        way = random.pick(_WAYS_BACK)
+        method = random.pick(_WAYS_BACK)
         if kind == "copy":
-            self.databases.setdefault(_STAGING, self._restored(way))
+            self.databases.setdefault(_STAGING, self._restored(method))
         elif kind == "put back":
-            self.databases[_LIVE] = self._restored(way)
-            vouches = way in {"point in time", "base backup", "neon"} and live.synchronous
-            # A witness that has slept since the backup takes it for the synchronous standby.
-            sleeper = any(each.seen <= self.databases[_LIVE].commits for each in self._workers)
-            self._excused = way == "snapshot" or (sleeper and (vouches or self._members_lost_nothing()))
+            self.databases[_LIVE] = self._restored(method)
+            vouches = method in {"point in time", "base backup", "neon"} and live.synchronous
+            # A witness that has been paused since the backup mistakes the restore for the synchronous standby.
+            has_stale_worker = any(worker.seen <= self.databases[_LIVE].commits for worker in self._workers)
+            self._excused = method == "snapshot" or (has_stale_worker and (vouches or self._members_lost_nothing()))
             self._standby = None
             self._alarm()
         else:
@@ -363,7 +373,7 @@ class World:
                 self.databases[_LIVE] = self._standby
                 self._alarm()
             self._restart(promote=kind != "restart")
-        self.counts[way if kind == "put back" else kind] += 1
+        self.counts[method if kind == "put back" else kind] += 1
 
     def _members_lost_nothing(self) -> bool:
         """Whether all lost commits are those of workers that joined later, so that a roll call cannot ask them."""
@@ -382,17 +392,21 @@ class World:
             if not live.members:
                 self._alarm()
 
-    def _restored(self, way: str) -> _Database:
+    def _restored(self, method: str) -> _Database:
         old, live, new = deepcopy(self.random.pick(self._backups[-2:])), self.databases[_LIVE], next(self.numbers)
-        old.from_backup = way == "base backup"
-        if way in {"dump", "data only"}:
-            old.site, old.xmin, old.reloaded = replace(live.site, table=new) if way == "dump" else live.site, new, True
-        elif way == "neon":
+        old.from_backup = method == "base backup"
+        if method in {"dump", "data only"}:
+            old.site, old.xmin, old.reloaded = (
+                replace(live.site, table=new) if method == "dump" else live.site,
+                new,
+                True,
+            )
+        elif method == "neon":
             old.site = replace(old.site, started=new, branch=str(new))
-        elif way == "template":
+        elif method == "template":
             old.site = replace(live.site, database=new, table=old.site.table)
         else:
-            old.site = replace(old.site, started=new, timeline=new if way == "point in time" else old.site.timeline)
+            old.site = replace(old.site, started=new, timeline=new if method == "point in time" else old.site.timeline)
         return old
 
 
@@ -435,11 +449,11 @@ BUGS: Final[dict[str, tuple[object, str, Any]]] = {
     "no-gap": (recovery, "mark_older_database", lambda _: lambda *_, **__: None),
     "copy-is-live": (recovery, "_put_in_dry_run", lambda _: lambda *_: None),
 }
-"""Planted bugs, as arguments of `Patcher.method`."""
+"""Mutants (deliberate bugs that the oracle must catch), as arguments of `Patcher.method`."""
 
 
 def sweep(seeds: range, bug: str = "") -> Counter[str]:
-    """What has happened in these worlds. Raises `Violation`, with the seed."""
+    """Run these seeds and return their event counts. Raises `Violation`, naming the seed."""
     patcher, counts = Patcher(), Counter[str]()
     if bug:
         patcher.method(*BUGS[bug])

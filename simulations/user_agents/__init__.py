@@ -1,1 +1,1 @@
-"""`simulate`: users' own agents in seeded worlds, from their own tests."""
+"""`simulate`: lets users' tests run their own agents in a deterministic simulated cluster."""

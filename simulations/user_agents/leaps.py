@@ -1,7 +1,10 @@
-"""Brings a future of a moment to its later timers, and lets people be slower than these.
+"""Advances virtual time to distant timers in runs that start from a recorded epoch (a `Moment`).
 
-An hour of heartbeats is too dear to simulate. So after the faults, while the agents rest, all machines sleep until a timer is
-due. Each leap goes to a sort of timer that this run has not been to. In runs with an odd seed, people put decisions off.
+Simulating an hour of heartbeats is too expensive. Instead, once the faults have ended and the agents are idle, all
+machines are suspended until a timer is due. This is a *leap*. Each leap targets a category of timer that the run has
+not leapt to yet. A category is a label such as "the timer Remind of order".
+
+With odd seeds, the simulated users also postpone answering questions and settling steps, so timers can fire first.
 """
 
 from __future__ import annotations
@@ -21,17 +24,17 @@ if TYPE_CHECKING:
     from simulations.cluster.participant import ParticipantLife
 
 REST_NS_MAX: Final = 10 * SECOND
-"""Agents that work for longer get no leap, since it would end their steps by their time limits."""
+"""How long to wait for agents to become idle. Busy agents get no leap, since it would time out their steps."""
 
 
 def timer_of(message: Envelope) -> str:
-    """A sort of timer, for people."""
+    """Return the category label of a timer message."""
     return of_kind(f"the timer {message.type}", message.target)
 
 
-def of_kind(what: str, agent: str) -> str:
-    """Something that all agents of a kind may wait for, for people."""
-    return f"{what} of {agent.partition('/')[0]}"
+def of_kind(event: str, agent: str) -> str:
+    """Return a category label that covers all agents of this agent's kind."""
+    return f"{event} of {agent.partition('/')[0]}"
 
 
 ANSWER: Final = "the answer to a question"
@@ -40,35 +43,35 @@ SLEEP: Final = "the end of a ctx.sleep"
 
 
 def awaited_in(reader: EpochReader) -> dict[str, list[int]]:
-    """What the agents of an epoch wait for -> the nanoseconds until each is due. An answer has no time."""
-    found: defaultdict[str, list[int]] = defaultdict(list)
+    """Map each category that an epoch's agents wait for to the remaining times in ns. Answers have no due time."""
+    awaited: defaultdict[str, list[int]] = defaultdict(list)
     for agent in reader.agents():
-        for left, message in reader.timers(agent):
-            found[timer_of(message)].append(left)
+        for remaining_ns, message in reader.timers(agent):
+            awaited[timer_of(message)].append(remaining_ns)
         record = reader.agent_snapshot(agent)
         if (turn := record.waits) is not None and turn.sleeps and turn.until is not None:
-            found[of_kind(SLEEP, agent)].append(turn.until - reader.timers_age(agent))
+            awaited[of_kind(SLEEP, agent)].append(turn.until - reader.timers_age(agent))
         for question in reader.questions(agent):
-            found.setdefault(of_kind(ANSWER, agent), [])
+            awaited.setdefault(of_kind(ANSWER, agent), [])
             if question.left_ns >= 0:
-                found[of_kind(TIMEOUT, agent)].append(question.left_ns)
-    return found
+                awaited[of_kind(TIMEOUT, agent)].append(question.left_ns)
+    return awaited
 
 
 class Leaps:
-    """Those of one run.
+    """The leaps of one run.
 
     Attributes:
-        cut: The newest epoch, and the instant at which it was judged.
-        sleeps: Sort -> the instants at which each ``ctx.sleep`` ends.
-        awaited: All that agents were seen to wait for.
-        made: The sorts to which it has leapt.
+        cut: The newest epoch, and the virtual time at which it was checked.
+        sleeps: Category -> the end time of each ``ctx.sleep``.
+        awaited: All categories that agents were seen to wait for.
+        made: The categories already leapt to.
     """
 
-    def __init__(self, seed: int, most: int) -> None:
-        self._most = most
+    def __init__(self, seed: int, leaps_max: int) -> None:
+        self._most = leaps_max
         self._random = stream(seed, "leaps")
-        self._slow = bool(most and seed % 2)
+        self._slow = bool(leaps_max and seed % 2)
         self._put_off: dict[str, bool] = {}
         self.cut: tuple[int, int] | None = None
         self.sleeps: defaultdict[str, list[int]] = defaultdict(list)
@@ -76,21 +79,25 @@ class Leaps:
         self.made: set[str] = set()
 
     def may_decide(self, token: str) -> bool:
-        """See `Outside.may_decide`."""
+        """Return False while the simulated user is postponing the question or step with this id."""
         if self._slow and token not in self._put_off:
             self._put_off[token] = bool(self._random.chance(3, 4))
         return not self._put_off.get(token)
 
     def go_on(self, cluster: SimulatedCluster) -> None:
-        """Make the leaps of a healed world. Afterwards nobody puts anything off."""
+        """Perform the leaps after all faults have ended, then release all postponed decisions."""
         for left in range(self._most, 0, -1):
-            dues = sorted((min(at), sort, at) for sort, at in self._dues(cluster).items() if sort not in self.made)
+            dues = sorted(
+                (min(times), category, times)
+                for category, times in self._dues(cluster).items()
+                if category not in self.made
+            )
             if dues and _rest(cluster):
-                # With more sorts than leaps, some come together.
-                _, sort, at = dues[self._random.below(max(1, len(dues) - left + 1))]
-                self.made.add(sort)
+                # With more categories than leaps, one leap may pass several of them.
+                _, category, times = dues[self._random.below(max(1, len(dues) - left + 1))]
+                self.made.add(category)
                 cluster.world.leap(
-                    max(cluster.world.now, max(at) if self._random.chance(1, 2) else self._random.pick(at))
+                    max(cluster.world.now, max(times) if self._random.chance(1, 2) else self._random.pick(times))
                 )
                 _work(cluster)
                 self._decide(cluster, everybody=False)
@@ -100,16 +107,26 @@ class Leaps:
         self._decide(cluster, everybody=True)
 
     def _dues(self, cluster: SimulatedCluster) -> dict[str, list[int]]:
-        found = dict(self.sleeps)
+        due_times = dict(self.sleeps)
         if self.cut is not None:
             reader = EpochReader.open(cluster.store.meant, self.cut[0])
-            found |= {sort: [self.cut[1] + each for each in left] for sort, left in awaited_in(reader).items()}
-        self.awaited.update(found)
-        return {sort: later for sort, at in found.items() if (later := [x for x in at if x > cluster.world.now])}
+            due_times |= {
+                category: [self.cut[1] + delay for delay in delays] for category, delays in awaited_in(reader).items()
+            }
+        self.awaited.update(due_times)
+        return {
+            category: later
+            for category, times in due_times.items()
+            if (later := [due for due in times if due > cluster.world.now])
+        }
 
     def _decide(self, cluster: SimulatedCluster, *, everybody: bool) -> bool:
-        """Let some people come to what they have put off. Returns whether any did."""
-        tokens = [token for token, waits in self._put_off.items() if waits and (everybody or self._random.chance(1, 2))]
+        """Release some or all postponed decisions. Return whether any were released."""
+        tokens = [
+            token
+            for token, postponed in self._put_off.items()
+            if postponed and (everybody or self._random.chance(1, 2))
+        ]
         self._put_off |= dict.fromkeys(tokens, False)
         if tokens:
             _work(cluster)
@@ -117,7 +134,7 @@ class Leaps:
 
 
 def _rest(cluster: SimulatedCluster) -> bool:
-    """Wait until no step runs, no message or agent is on its way, and no epoch is open."""
+    """Wait until no step is running, no message or agent is in transit, and no epoch is open."""
 
     def rests() -> bool:
         leader = cluster.log.leader
@@ -126,19 +143,19 @@ def _rest(cluster: SimulatedCluster) -> bool:
             and not leader.ledger.epochs.open()
             and not leader.ledger.state.suspended
             and cluster.all_members()
-            and all(_is_quiet(life) for life in cluster.lives.values())
+            and all(_is_quiet(process) for process in cluster.lives.values())
         )
 
     return cluster.world.run(cluster.world.now + REST_NS_MAX, until=rests)
 
 
-def _is_quiet(life: ParticipantLife) -> bool:
-    steps = life.driver and life.driver.steps
-    return life.member and not life.machine.outgoing_bytes and not (steps and steps.running)
+def _is_quiet(process: ParticipantLife) -> bool:
+    steps = process.driver and process.driver.steps
+    return process.member and not process.machine.outgoing_bytes and not (steps and steps.running)
 
 
 def _work(cluster: SimulatedCluster) -> None:
-    """Let people and agents do what is due, and the rules see it."""
+    """Let users and agents do the work that is due, then commit an epoch so that the invariants see it."""
     cluster.world.run(cluster.world.now + LOOK_NS + THINK_NS_MAX)
     demand_all_members(cluster)
     _rest(cluster)

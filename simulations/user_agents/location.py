@@ -1,7 +1,7 @@
-"""Finds users' tests: for messages about failures, for the folder of replay files, and for running a test again.
+"""Locates users' tests, to name them in failure messages, store their replay files and rerun them.
 
-A replay file of users' agents has no code. It names the test (``file::test``) and the call of `simulate` in it. The test is looked
-for relative to the replay file's folder (``.cleancut`` in the tests' root folder, unless SIM_DIR names another one).
+A replay file of users' agents contains no code. It names the test (``file::test``) and the `simulate` call within it.
+The test is resolved relative to the replay file's folder: ``.cleancut`` in the tests' root, unless SIM_DIR is set.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ if TYPE_CHECKING:
 SEED: Final = "SIM_SEED"
 """Run only this seed, and print its trace."""
 REPLAY: Final = "SIM_REPLAY"
-"""Carry out the run of this replay file, and print its trace."""
+"""Execute the run in this replay file, and print its trace."""
 SHRINK: Final = "SIM_SHRINK"
-"""Make the failure smaller: 1, or the largest number of runs for that."""
+"""Shrink the failure: 1 for the default budget, or the maximum number of trial runs."""
 EXPLAIN: Final = "SIM_EXPLAIN"
 """Draw the failure, or the one requested run, into this file."""
 TRACE: Final = "SIM_TRACE"
@@ -32,13 +32,13 @@ TRACE: Final = "SIM_TRACE"
 DIR: Final = "SIM_DIR"
 """Folder for replay files."""
 WINDOW: Final = "SIM_WINDOW"
-"""Epoch, begin and end of the picture, in JSON. `cleancut simulate explain` sets it."""
+"""The diagram's epoch, start and end, as JSON. `cleancut simulate explain` sets it."""
 RESULT: Final = "SIM_RESULT"
 """File for the outcome, in JSON. `cleancut simulate` sets it."""
 OUTPUT: Final = "SIM_OUTPUT"
-"""File for the smaller run. `cleancut simulate shrink` sets it."""
+"""File for the shrunk run. `cleancut simulate shrink` sets it."""
 PROGRESS: Final = "cleancut: "
-"""Start of a line on the error stream that reports the progress of shrinking."""
+"""Prefix of the stderr lines that report shrinking progress."""
 VARIABLES: Final = (SEED, REPLAY, SHRINK, EXPLAIN, TRACE, DIR, WINDOW, RESULT, OUTPUT)
 
 FOLDER: Final = ".cleancut"
@@ -135,7 +135,7 @@ def folder_for(test: str) -> Path:
     return Path(chosen).absolute() if chosen else root_of(test) / FOLDER
 
 
-def store(what: Run, *, test: str) -> Path:
+def store(run: Run, *, test: str) -> Path:
     """Store a failing run in its test's folder for replay files.
 
     Raises:
@@ -146,22 +146,22 @@ def store(what: Run, *, test: str) -> Path:
     ignore = folder / ".gitignore"
     if folder.name == FOLDER and not ignore.exists():
         ignore.write_text("# Made by cleancut: failures found on this machine.\n*\n", encoding="utf-8")
-    user = what.user
+    user = run.user
     call = f"-{user.call}" if user is not None and user.call > 1 else ""
-    file = folder / f"{_file_name(test)}{call}-seed-{what.options.seed}.json"
-    write(file, what)
+    file = folder / f"{_file_name(test)}{call}-seed-{run.options.seed}.json"
+    write(file, run)
     return file
 
 
-def write(file: Path, what: Run) -> None:
+def write(file: Path, run: Run) -> None:
     """Write a replay file atomically."""
     part = file.with_name(f".{file.name}.part")
-    part.write_bytes(encode_run(what))
+    part.write_bytes(encode_run(run))
     part.replace(file)
 
 
 def _file_name(test: str) -> str:
-    """A file name for a test, from its file and its name, with characters that every filesystem accepts. Long ones end with a digest."""
+    """Derive a portable file name from a test's file and name. Long names are truncated and end with a digest."""
     file, _, rest = test.partition("::")
     plain = re.sub(r"[^A-Za-z0-9_.]+", "-", f"{PurePosixPath(file).stem}.{rest}" if test else Path(sys.argv[0]).stem)
     plain = plain.strip("-.") or "run"
@@ -175,13 +175,13 @@ def find_root(file: Path, test: str) -> Path | None:
 
     Args:
         file: The replay file.
-        test: Its description of the test.
+        test: The test's name, as stored in the replay file.
     """
     name = test.partition("::")[0]
-    place = file.absolute().parent
+    replay_folder = file.absolute().parent
     here = Path.cwd()
     path = PurePosixPath(name)
     if not name.endswith(".py") or path.is_absolute() or ".." in path.parts or name.startswith("-"):
         return None
-    candidates = (*place.parents[:1], place, *place.parents, here, *here.parents)
+    candidates = (*replay_folder.parents[:1], replay_folder, *replay_folder.parents, here, *here.parents)
     return next((folder for folder in candidates if (folder / name).is_file()), None)

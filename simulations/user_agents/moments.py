@@ -1,4 +1,8 @@
-"""Users' agents that go on from a recorded moment. Each run is a fork of it, with stand-ins for steps."""
+"""Runs users' agents from a recorded epoch (a `Moment`), for ``simulate(begin=...)``.
+
+Each run starts from an in-memory fork of the epoch. Steps return recorded results or use the test's ``stand_ins``
+instead of calling their real functions. A run may also leap, that is, advance virtual time to a distant timer.
+"""
 
 from __future__ import annotations
 
@@ -51,32 +55,32 @@ class MomentPlan(HostingPlan):
         leaps: int = 0,
         **others: Any,  # noqa: ANN401 - those of `HostingPlan`
     ) -> None:
-        makes = (callable(agents) and not isinstance(agents, type)) or agents is tuple
+        is_factory = (callable(agents) and not isinstance(agents, type)) or agents is tuple
 
         def make_agents() -> list[list[Agent]]:
-            groups = moment.placed(agents() if makes else agents)[0]
-            return groups if makes else [[anew(type(each), each.id) for each in group] for group in groups]
+            groups = moment.placed(agents() if is_factory else agents)[0]
+            return groups if is_factory else [[anew(type(agent), agent.id) for agent in group] for group in groups]
 
-        groups, hosted = moment.placed(agents() if makes else agents, hosts)
+        groups, hosted = moment.placed(agents() if is_factory else agents, hosts)
         moment.demand_fit(groups, hosted)
         self.classes = [*hosted, *(type(agent) for group in groups for agent in group)]
         super().__init__(make_agents, hosts=hosted, **others)
         if self.after_loss:
-            raise ConfigError("after_loss", "agents that go on from a moment always come back: leave it out")
+            raise ConfigError("after_loss", "cannot be combined with begin=, whose agents always recover; remove it")
         self.sinks = tuple(sorted({*self.sinks, *moment.sinks}))
         self.unknown_sinks: set[str] = set()
         self._stand_ins = stand_ins
         self.leaps_max = leaps
         self.awaited = set(awaited_in(moment.reader()))
-        """What agents have waited for in any run."""
-        self.asks = any(each.startswith(ANSWER) for each in self.awaited)
-        """The moment has an open question."""
+        """Labels of the timers, answers and timeouts that agents waited for in any run."""
+        self.asks = any(label.startswith(ANSWER) for label in self.awaited)
+        """Whether the recorded epoch has an open question."""
         self.came: set[str] = set()
-        """What has come in any run."""
+        """Labels of the timers, answers and timeouts that occurred in any run."""
         self.begin_at(moment)
 
     def begin_at(self, moment: Moment) -> None:
-        """Let all later runs begin with this moment."""
+        """Start all subsequent runs from this moment."""
         self.moment, target = moment, OpenMemory(FORK_NAME)
         identity = moment.identity or minted(0, FORK_NAME)
         fork = moment.fork(target, FORK_NAME, ClusterKeys.from_secret(FORK_SECRET), identity)
@@ -84,22 +88,23 @@ class MomentPlan(HostingPlan):
         started = StartedWith(topology=0, incarnation=fork.incarnation, sessions={}, agents={}, channels=())
         self.forked = Forked(fork, objects, started, {}, None, identity)
 
-    def begin_run(self, what: Run) -> None:
+    def begin_run(self, run: Run) -> None:
         self.stand_ins = StandIns(self._stand_ins, self.moment)
-        super().begin_run(what)
-        self.story, self.leaps = Story(), Leaps(what.options.seed, self.leaps_max)
+        super().begin_run(run)
+        self.story, self.leaps = Story(), Leaps(run.options.seed, self.leaps_max)
         self.outside.may_decide = self.leaps.may_decide
         self.unanswered: list[str] = []
-        """The questions for which this run has waited in vain."""
+        """Questions that this run waited for and that were never answered."""
 
-        # A restore gives an agent what was in flight channel by channel. In the original, any order could have come about.
+        # A restore delivers in-flight messages one channel at a time. The original cluster could have interleaved
+        # the channels in any order, so each seed picks an interleaving.
         def in_drawn_order(come_back: Callable[..., None]) -> Callable[..., None]:
             def drawn(
-                host: AgentHost, cluster: str, told: Restoration, flying: Iterable[Delivery], **more: int
+                host: AgentHost, cluster: str, restoration: Restoration, in_flight: Iterable[Delivery], **keywords: int
             ) -> None:
-                if told.epoch == self.moment.epoch:
-                    flying = _interleaved(flying, stream(what.options.seed, f"in flight to {host.id}"))
-                come_back(host, cluster, told, flying, **more)
+                if restoration.epoch == self.moment.epoch:
+                    in_flight = _interleaved(in_flight, stream(run.options.seed, f"in flight to {host.id}"))
+                come_back(host, cluster, restoration, in_flight, **keywords)
 
             return drawn
 
@@ -128,22 +133,22 @@ class MomentPlan(HostingPlan):
 
     def demand_complete(self) -> None:
         if names := sorted(self.unknown_sinks.difference(self.sinks)):
-            raise ConfigError("sinks", f"agents emit to sinks that are not named: give sinks={[*self.sinks, *names]}")
+            raise ConfigError("sinks", f"agents emit to undeclared sinks: pass sinks={[*self.sinks, *names]}")
         self.stand_ins.demand_all()
         story, sleeps = self.story, self.leaps.sleeps
         self.awaited |= {*story.set, *self.leaps.awaited, *sleeps}
-        self.came |= {sort for sort in self.leaps.made if sort.startswith(SLEEP)}
-        self.came |= story.came | {sort for sort, ends in sleeps.items() if min(ends) <= story.cluster.world.now}
+        self.came |= {label for label in self.leaps.made if label.startswith(SLEEP)}
+        self.came |= story.came | {label for label, ends in sleeps.items() if min(ends) <= story.cluster.world.now}
 
     def workload(self, options: Options, targets: dict[str, tuple[str, ...]]) -> UserWorkload:
-        made = MomentWorkload(self, options, targets)
-        made.begins_with = self.forked
-        made.settings = {"hooks": [self.stand_ins], "settled_ledgers": self.moment.ledgers}
-        return made
+        workload = MomentWorkload(self, options, targets)
+        workload.begins_with = self.forked
+        workload.settings = {"hooks": [self.stand_ins], "settled_ledgers": self.moment.ledgers}
+        return workload
 
 
 class MomentWorkload(HostingWorkload):
-    """One future of a moment."""
+    """One simulated continuation of a recorded epoch."""
 
     _plan: MomentPlan  # type: ignore[mutable-override]  # only that plan makes this
 
@@ -167,20 +172,22 @@ class MomentWorkload(HostingWorkload):
             self._note_unanswered(cluster)
 
     def _note_unanswered(self, cluster: SimulatedCluster) -> None:
-        asked = (each for life in cluster.lives.values() for each in life.participant.questions())
+        asked = (question for process in cluster.lives.values() for question in process.participant.questions())
         self._plan.unanswered = [
-            f"{each.agent} asks {each.question!r:.200}" for each in asked if each.expires_in is None
+            f"{question.agent} asks {question.question!r:.200}" for question in asked if question.expires_in is None
         ]
 
 
 def _interleaved(messages: Iterable[Delivery], random: Prng) -> list[Delivery]:
-    """The same messages in a drawn order, in which those of each sender keep theirs."""
+    """Interleave the messages randomly, preserving each sender's order."""
     queues: dict[str, deque[Delivery]] = {}
     for message in messages:
         queues.setdefault(message[0].source, deque()).append(message)
-    waiting, drawn = list(queues.values()), []
+    waiting = list(queues.values())
+    interleaved = []
     while waiting:
-        drawn.append(waiting[at := random.below(len(waiting))].popleft())
-        if not waiting[at]:
-            del waiting[at]
-    return drawn
+        index = random.below(len(waiting))
+        interleaved.append(waiting[index].popleft())
+        if not waiting[index]:
+            del waiting[index]
+    return interleaved

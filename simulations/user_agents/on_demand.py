@@ -1,4 +1,7 @@
-"""Users' agents with ``hosts=``. Their worlds always have recovery, since shards outlive their hosts."""
+"""Support for ``simulate(hosts=...)``: on-demand agents, which are created by their first message.
+
+These runs always enable crash recovery, because shards of on-demand agents outlive their hosts.
+"""
 
 from __future__ import annotations
 
@@ -34,17 +37,17 @@ class Starter(Agent, kind="simulation"):
         self._messages = messages
 
     async def on_start(self, ctx: Context) -> None:
-        """Send them."""
+        """Send the start messages."""
         for agent, message in self._messages:
             ctx.send(agent, message)
         self.sent = True
 
 
 class HostingCut(Cut):
-    """A cut of the users' agents alone."""
+    """A cut that hides the simulator's own `Starter` agent."""
 
     def agents(self) -> tuple[str, ...]:
-        """Ids of all agents that have begun, asleep or not, sorted."""
+        """Return the sorted ids of all agents created so far, including sleeping ones."""
         return tuple(agent for agent in super().agents() if agent != STARTER)
 
 
@@ -67,7 +70,7 @@ class HostingPlan(UserPlan):
         self.idle_after = None if self.draws_idle else read_idle_after(idle_after)
         super().__init__(make_agents, **others)
         if self.topology != "mesh":
-            raise ConfigError("topology", "with hosts= an agent may be anywhere, so all send to all: leave it out")
+            raise ConfigError("topology", "hosts= requires a full mesh, since an agent may run anywhere; remove it")
         self.registry = MessageRegistry.of_agents(list(self.hosted), self.registry.types())
 
     def check_start(self, agent: str, known: Sequence[str]) -> None:
@@ -77,12 +80,14 @@ class HostingPlan(UserPlan):
             super().check_start(agent, [*known, *(f"{kind}/*" for kind in self.makers)])
 
     def agents(self, index: int) -> list[Agent]:
-        start = sorted((number, agent, message) for agent, each in self.start.items() for number, message in each)
+        start = sorted(
+            (number, agent, message) for agent, numbered in self.start.items() for number, message in numbered
+        )
         messages = [(agent, message) for number, agent, message in start if number not in self.left_out]
         return super().agents(index) + ([] if index else [Starter(messages)])
 
     def start_of(self, agent: str) -> list[tuple[int, object]]:
-        """None: agents on demand begin only when a message comes, so `Starter` sends them."""
+        """Return no messages: an on-demand agent has no mailbox yet, so `Starter` sends them instead."""
         return []
 
     def workload(self, options: Options, targets: dict[str, tuple[str, ...]]) -> UserWorkload:
@@ -90,7 +95,7 @@ class HostingPlan(UserPlan):
 
 
 class HostingWorkload(UserWorkload):
-    """Users' agents, named and on demand, in one run."""
+    """Users' declared and on-demand agents in one run."""
 
     cut: ClassVar[type[Cut]] = HostingCut
 
@@ -98,14 +103,14 @@ class HostingWorkload(UserWorkload):
         super().__init__(plan, options, targets)
         self._makers = plan.makers
         self.hosted = tuple(plan.hosted)  # type: ignore[misc]  # of this run
-        drawn = log_uniform(stream(options.seed, "idle after"), 100 * MS, 2 * SECOND) / SECOND
-        self.idle_after = drawn if plan.draws_idle else plan.idle_after
+        random_idle = log_uniform(stream(options.seed, "idle after"), 100 * MS, 2 * SECOND) / SECOND
+        self.idle_after = random_idle if plan.draws_idle else plan.idle_after
 
     def take(self, agent: str) -> Agent:
         kind, _, name = agent.partition("/")
         return self._makers[kind](name)
 
     def losses(self, cluster: SimulatedCluster, reader: EpochReader) -> int | None:
-        """See `UserWorkload`. Only cuts with the `start` messages are judged."""
-        begun = STARTER in reader.agents() and reader.state(STARTER).fields["sent"]
-        return super().losses(cluster, reader) if begun else None
+        """Count members that lost their state. Return None to skip a cut taken before `Starter` has run."""
+        started = STARTER in reader.agents() and reader.state(STARTER).fields["sent"]
+        return super().losses(cluster, reader) if started else None

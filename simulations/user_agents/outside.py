@@ -1,6 +1,7 @@
-"""The world outside of users' agents in one run: sinks, and the people who answer questions and settle steps.
+"""The external environment of users' agents in one run: sinks, and users who answer questions and settle steps.
 
-No crash or rollback undoes anything here. People are the functions that the test has given.
+Crashes and rollbacks undo nothing here. The users are simulated by the test's ``answer`` and ``settle`` functions.
+A `ParticipantLife` is one process instance of a participant, from its start to its exit or crash.
 """
 
 from __future__ import annotations
@@ -23,19 +24,19 @@ if TYPE_CHECKING:
     from simulations.cluster.participant import ParticipantLife
 
 LOOK_NS: Final = 200 * MS
-"""Time between two looks of the people at a participant."""
+"""Interval at which the simulated users poll a participant for questions."""
 THINK_NS_MAX: Final = SECOND
 
 
 class Outside:
-    """Sinks and people.
+    """The sinks and simulated users of one run.
 
     Args:
-        seed: Draws how long people take.
+        seed: Seeds the users' response times.
         sinks: Names of the sinks.
-        answer: Gives the answer to a question; ``...`` leaves it open.
-        settle: Says what became of a step; ``...`` leaves its turn parked.
-        unsettled: Is told the reason of each turn that stays parked.
+        answer: Returns the answer to a question; ``...`` leaves it open.
+        settle: Returns the outcome of a step that needs a decision; ``...`` leaves its turn parked.
+        unsettled: Called with the reason for each turn that stays parked.
     """
 
     def __init__(
@@ -53,12 +54,12 @@ class Outside:
         self._settle = settle
         self._unsettled = unsettled
         self._answers: dict[tuple[str, str], object] = {}
-        """(token, question) -> what the person has said. If a crash loses an answer, the person says the same again."""
+        """(question id, question) -> answer. If a crash loses an answer, the user gives the same one again."""
         self.may_decide: Callable[[str], bool] = lambda _: True
-        """Whether the person has come to the question or step with this token."""
+        """Returns whether the user is ready to decide the question or step with this id."""
 
     def delivered(self) -> dict[str, list[Any]]:
-        """Sink -> the payloads that it has taken so far, in order."""
+        """Return the payloads delivered to each sink so far, in order."""
         return {name: sink.values for name, sink in self.sinks.items()}
 
     def watch(self, life: ParticipantLife) -> None:
@@ -67,7 +68,7 @@ class Outside:
             life.later(self._random.below(LOOK_NS), self._look, life, set())
 
     def parked(self, life: ParticipantLife, turn: Parked) -> None:
-        """A turn waits for a decision. One whose resolver has raised runs again by itself."""
+        """Handle a turn that waits for a decision. If its resolver raised, the turn is retried automatically."""
         if self._settle is None or turn.again_at:
             self._unsettled(turn.reason)
         else:
@@ -85,30 +86,31 @@ class Outside:
         life.later(LOOK_NS, self._look, life, thinking)
 
     async def _reply(self, life: ParticipantLife, question: Question, thinking: set[str]) -> None:
-        assert self._answer is not None, "otherwise nobody looks"
+        assert self._answer is not None, "questions are polled only if answer= is set"
         await self._think()
         if _asked(question) not in self._answers:
             self._answers[_asked(question)] = _called("answer", self._answer, question, question.question)
-        said = self._answers[_asked(question)]
-        if said is not ...:
-            await _passed_on("answer", life.participant.answer(question.token, said), question.question)
+        answer = self._answers[_asked(question)]
+        if answer is not ...:
+            await _passed_on("answer", life.participant.answer(question.token, answer), question.question)
         thinking.discard(question.token)
 
     async def _decide(self, life: ParticipantLife, settle: Callable[[Parked], object], turn: Parked) -> None:
         await self._think()
-        while life.member and any(each is turn for each in life.participant.parked):
+        while life.member and any(parked is turn for parked in life.participant.parked):
             if not self.may_decide(turn.token):
                 await self._think()
                 continue
-            said = _called("settle", settle, turn, turn.step)
-            if said is ...:
+            decision = _called("settle", settle, turn, turn.step)
+            if decision is ...:
                 self._unsettled(turn.reason)
                 return
-            if not isinstance(said, Happened | DidNotHappen | TakeRecorded):
+            if not isinstance(decision, Happened | DidNotHappen | TakeRecorded):
                 raise Violation(
-                    "settle", f"it gave {said!r} for {turn.step!r}: give Happened(result), DidNotHappen() or ..."
+                    "settle",
+                    f"returned {decision!r} for {turn.step!r}; expected Happened(result), DidNotHappen() or ...",
                 )
-            await _passed_on("settle", life.participant.settle(turn.token, said), turn.step)
+            await _passed_on("settle", life.participant.settle(turn.token, decision), turn.step)
             await self._think()
 
     async def _think(self) -> None:
@@ -119,17 +121,17 @@ def _asked(question: Question) -> tuple[str, str]:
     return question.token, repr(question.question)
 
 
-def _called(name: str, function: Callable[[Any], object], given: object, about: object) -> object:
+def _called(name: str, function: Callable[[Any], object], argument: object, subject: object) -> object:
     try:
-        return function(given)
+        return function(argument)
     except Exception as error:
-        raise Violation(name, f"it raised {describe(error)} for {about!r}") from error
+        raise Violation(name, f"it raised {describe(error)} for {subject!r}") from error
 
 
 async def _passed_on(name: str, request: Coroutine[Any, Any, object], about: object) -> None:
     try:
         await request
     except Unsavable as error:
-        raise Violation(name, f"what it gave for {about!r} is refused: {error}") from error
+        raise Violation(name, f"the value returned for {about!r} is refused: {error}") from error
     except SnapshotError:
-        return  # the process ends, or the turn was rolled back; whoever still waits is seen again
+        return  # The process is exiting or the turn was rolled back. A turn that still waits is picked up again.

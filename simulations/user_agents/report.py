@@ -1,7 +1,7 @@
-"""Carries out one run of users' agents and reports a failure to the test: message, files and commands.
+"""Executes one run of users' agents, and reports a failure with its replay file and commands to reproduce it.
 
-Environment variables can ask for more (`simulations.user_agents.simulate`). Users set them by hand, and `cleancut simulate` starts the test with
-them and reads the answer (`simulations.user_agents.rerun`).
+``SIM_*`` environment variables request shrinking, a trace or a diagram (see `simulations.user_agents.simulate`).
+Users can set them directly. `cleancut simulate` sets them when it reruns a test (`simulations.user_agents.rerun`).
 """
 
 from __future__ import annotations
@@ -44,11 +44,11 @@ if TYPE_CHECKING:
 
 
 class Reported:
-    """One run and its report."""
+    """One run and its report. ``alone`` means that SIM_SEED or SIM_REPLAY selected this run, so it is traced."""
 
-    def __init__(self, plan: UserPlan, what: Run, *, test: str, alone: bool) -> None:
+    def __init__(self, plan: UserPlan, run: Run, *, test: str, alone: bool) -> None:
         self._plan = plan
-        self._what = what
+        self._what = run
         self._test = test
         self._alone = alone
         self._said: list[str] = []
@@ -57,7 +57,7 @@ class Reported:
         self.cuts = 0
 
     def carry_out(self) -> None:
-        """Carry out the run.
+        """Execute the run.
 
         Raises:
             AssertionError: The run fails.
@@ -86,38 +86,39 @@ class Reported:
             if path:
                 end_trace(file, self.outcome)
         if self._what.digest and self._what.digest != self.outcome.digest:
-            print("other events than when the file was written: the test, or Cleancut, has changed")  # noqa: T201 - as above
+            print("the events differ from those in the replay file: the test, or Cleancut, has changed")  # noqa: T201
 
     def _failure(self) -> str:
         outcome = self.outcome
-        again, _ = run_plan(self._plan, self._what)
+        repeated, _ = run_plan(self._plan, self._what)
         lines = [
             f"seed {self._what.options.seed}: {in_words(outcome)} is broken ({outcome.kind}): {outcome.text}",
             f"faults that fired: {', '.join(f'{kind} {count}' for kind, count in outcome.fired.items()) or 'none'}",
         ]
-        if again.digest != outcome.digest:
-            # Otherwise the last command below prints these. They are the protocol's, and would bury the test's own failure.
+        if repeated.digest != outcome.digest:
+            # Protocol events would bury the test's own failure, so they are shown only if a rerun cannot print them.
             lines += [
                 _described(self._what).partition("\n")[0],
                 "last events (virtual ms, who, what, details):",
                 *(line[:200] for line in outcome.last),
             ]
             lines.append(
-                "NOT REPRODUCIBLE: the same seed ran differently a second time. The agents depend on something that no seed "
-                "decides: the time of day, uuid4, os.urandom, the order of a set, a global that an earlier run changed."
+                "NOT REPRODUCIBLE: the same seed ran differently a second time. The agents depend on something "
+                "that the seed does not control: the time of day, uuid4, os.urandom, the order of a set, "
+                "a global that an earlier run changed."
             )
         file = self._keep()
         if _trials():
-            if again.digest == outcome.digest:
+            if repeated.digest == outcome.digest:
                 file = self._shrink(file) or file
             else:
-                self._said.append("not made smaller: it is not reproducible")
+                self._said.append("cannot shrink the failure: it is not reproducible")
         self._draw()
         lines += self._said
         lines += self._commands(file, os.environ.get(REPLAY, ""))
         return "\n".join(lines)
 
-    def _commands(self, file: Path | None, came_from: str) -> list[str]:
+    def _commands(self, file: Path | None, replay_file: str) -> list[str]:
         """Shell commands for examining the failure."""
         lines = []
         verbs = ("replay", "explain") if self._smaller is not None else ("replay", "shrink", "explain")
@@ -130,7 +131,7 @@ class Reported:
                 f"{verb + ':':8} {again_command('', {**settings.get(verb, {}), REPLAY: short(file)})}"
                 for verb in verbs[1:]
             ]
-        if self._smaller is None and not came_from:
+        if self._smaller is None and not replay_file:
             seed = {SEED: str(self._what.options.seed)}
             lines.append(f"again, with its trace: {again_command(self._test, seed)}")
         elif file is not None:
@@ -144,18 +145,18 @@ class Reported:
         try:
             file = store(stored(self._what, self.outcome), test=self._test)
         except OSError as error:
-            self._said.append(f"not kept: {error}")
+            self._said.append(f"cannot save the replay file: {error}")
             return None
         self._said.append(f"kept: {shown(file)}")
         return file
 
     def _shrink(self, file: Path | None) -> Path | None:
-        """Make the failure smaller. Returns the file of the smaller run."""
+        """Shrink the failure, and return the replay file of the shrunk run."""
         target = Path(os.environ[OUTPUT]) if os.environ.get(OUTPUT) else file and file.with_suffix(".small.json")
 
-        def smaller(what: Run) -> None:
+        def smaller(run: Run) -> None:
             if target is not None:
-                write(target, what)
+                write(target, run)
 
         def tell(line: str) -> None:
             print(f"{PROGRESS}{line}", file=sys.stderr, flush=True)  # noqa: T201 - it takes minutes
@@ -173,7 +174,7 @@ class Reported:
             f"{before.options.faults_ns / SECOND:.1f} s {after.options.faults_ns / SECOND:.1f} s"
             f"{f', without {dropped} of the start messages' if dropped else ''}{faults}"
         )
-        self._said.append(f"there: {in_words(shrinker.outcome)} is broken: {shrinker.outcome.text}")
+        self._said.append(f"in the smaller run: {in_words(shrinker.outcome)} is broken: {shrinker.outcome.text}")
         if target is not None:
             self._said.append(f"kept: {shown(target.absolute())}")
         return target and target.absolute()
@@ -187,14 +188,14 @@ class Reported:
 
         window = json.loads(os.environ.get(WINDOW, "") or "[null, null, null]")
         try:
-            svg, said = picture(
+            svg, description = picture(
                 self._plan, self._smaller or self._what, epoch=window[0], begin=window[1], end=window[2]
             )
             Path(path).write_text(svg, encoding="utf-8")
         except (NothingToShow, OSError) as error:
             self._said.append(f"not drawn: {error}")
             return
-        self._said += [f"drawn: {shown(Path(path).absolute())}", *said]
+        self._said += [f"drawn: {shown(Path(path).absolute())}", *description]
 
     def _tell_command(self, message: str) -> None:
         """Write the outcome for the command that has started this test, if there is one."""
@@ -211,7 +212,7 @@ class Reported:
 
 
 def _trials() -> int:
-    """Largest number of runs for making a failure smaller; 0: it was not requested."""
+    """Return the maximum number of shrinking runs, or 0 if shrinking was not requested."""
     text = os.environ.get(SHRINK, "")
     if text in {"", "0"}:
         return 0
@@ -220,17 +221,17 @@ def _trials() -> int:
     except ValueError:
         trials = 0
     if not 1 <= trials <= 1_000_000:
-        raise ConfigError(SHRINK, f"{text[:80]!r} is neither 1 nor a number of runs")
+        raise ConfigError(SHRINK, f"must be 1 or a number of runs up to 1,000,000, got {text[:80]!r}")
     return TRIALS_MAX if trials == 1 else trials
 
 
-def _described(what: Run) -> str:
+def _described(run: Run) -> str:
     from simulations.options import describe_options
 
-    return "\n  ".join([f"{describe_options(what.options)}\nfaults: {len(what.faults)}", *_faults(what)])
+    return "\n  ".join([f"{describe_options(run.options)}\nfaults: {len(run.faults)}", *_faults(run)])
 
 
-def _faults(what: Run) -> list[str]:
+def _faults(run: Run) -> list[str]:
     from simulations.options import describe_fault
 
-    return [describe_fault(fault) for fault in what.faults]
+    return [describe_fault(fault) for fault in run.faults]

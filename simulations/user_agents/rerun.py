@@ -1,4 +1,4 @@
-"""Runs a user's test again for ``cleancut simulate replay | shrink | explain``, in a process of its own, and reads the outcome."""
+"""Reruns a user's test in a subprocess for ``cleancut simulate replay | shrink | explain``, and reads the outcome."""
 
 from __future__ import annotations
 
@@ -27,7 +27,14 @@ _TAIL: Final = 30
 
 
 class Told(msgspec.Struct):
-    """The outcome that `simulate` reports (`simulations.user_agents.report`)."""
+    """The result file that `simulate` writes (`simulations.user_agents.report`).
+
+    Attributes:
+        outcome: The run's `Outcome`, as JSON.
+        said: Status lines about saving, shrinking and drawing the run.
+        message: The failure message; empty if the run passed.
+        smaller: The shrunk run, if there is one.
+    """
 
     outcome: Any
     said: list[str]
@@ -35,46 +42,46 @@ class Told(msgspec.Struct):
     smaller: Run | None = None
 
     def result(self) -> Outcome:
-        """The outcome."""
+        """Decode the outcome."""
         return msgspec.convert(self.outcome, Outcome)
 
 
-def run_test(file: Path, what: Run, settings: dict[str, str]) -> Told:
-    """Carry out the run of a replay file of users' agents.
+def run_test(file: Path, run: Run, settings: dict[str, str]) -> Told:
+    """Execute a replay file of users' agents by running the test that it names.
 
     Args:
         file: The replay file.
-        what: Its content.
-        settings: Further variables for `simulate`.
+        run: Its content.
+        settings: Additional environment variables for `simulate`.
 
     Raises:
         Failure: The test cannot be found, or does not reach the run.
     """
-    user = what.user
-    assert user is not None, "asked for users' runs only"
+    user = run.user
+    assert user is not None, "only called for runs of users' agents"
     if not user.test:
         raise Failure(
             Exit.USAGE,
-            f"{file} is of a script, not of a test",
+            f"{file} was written by a script, not by a test",
             f"run it yourself: {REPLAY}={shlex.quote(str(file))} {user.command}",
         )
     root = find_root(file, user.test)
     if root is None:
         raise Failure(
             Exit.NOT_FOUND,
-            f"{file} is of the test {user.test}, which is not there",
-            f"run this in the folder from which pytest names it so, or keep the file in its {FOLDER} folder",
+            f"{file} belongs to the test {user.test}, which was not found",
+            f"run this command in pytest's root directory, or keep the file in its {FOLDER} folder",
         )
     if user.code and user.code != code_of(root, user.test):
         click.echo(
-            f"{user.test.partition('::')[0]} has changed since: the same run may have other events now", err=True
+            f"{user.test.partition('::')[0]} has changed since the run was saved; its events may differ", err=True
         )
     with TemporaryDirectory(prefix="cleancut-") as folder:
         result = Path(folder) / "result.json"
         environment = {
             name: text for name, text in os.environ.items() if name not in {*VARIABLES, "PYTEST_CURRENT_TEST"}
         }
-        # Shrinking takes minutes. pytest-timeout reads this variable if neither the test nor the configuration sets a timeout.
+        # Shrinking takes minutes. pytest-timeout uses this variable unless the test or configuration sets a timeout.
         environment |= {"PYTEST_TIMEOUT": "0", TRACE: os.devnull, **settings}
         environment |= {REPLAY: str(file.absolute()), RESULT: str(result)}
         command = [sys.executable, "-m", "pytest", "-q", "-s", "--", user.test]
@@ -87,7 +94,7 @@ def run_test(file: Path, what: Run, settings: dict[str, str]) -> Told:
 
 
 def _run(command: list[str], root: Path, environment: dict[str, str], output: TextIO) -> int:
-    """Run pytest, and pass progress of shrinking on at once."""
+    """Run pytest, forwarding shrinking progress as it arrives."""
     with subprocess.Popen(  # noqa: S603 - no shell; a test of the user's own
         command,
         cwd=root,
@@ -97,20 +104,20 @@ def _run(command: list[str], root: Path, environment: dict[str, str], output: Te
         stderr=subprocess.PIPE,
         text=True,
         errors="replace",
-    ) as started:
-        assert started.stderr is not None, "it was asked for"
-        for line in started.stderr:
+    ) as process:
+        assert process.stderr is not None, "stderr is a pipe"
+        for line in process.stderr:
             if line.startswith(PROGRESS):
                 click.echo(line.removeprefix(PROGRESS).rstrip(), err=True)
             else:
                 output.write(line)
-        return started.wait()
+        return process.wait()
 
 
 def _nothing(user: UserTest, root: Path, code: int, output: str) -> Failure:
     tail = "\n".join(output.strip().splitlines()[-_TAIL:])
     if code == 0:
-        what = f"{user.test} passes without its simulate number {user.call}"
+        problem = f"{user.test} passed without making simulate() call number {user.call}"
     else:
-        what = f"{user.test} does not come to its simulate number {user.call}"
-    return Failure(Exit.NOT_FOUND, f"{what}; pytest in {root} said:\n{tail}", "has the test changed?")
+        problem = f"{user.test} did not reach simulate() call number {user.call}"
+    return Failure(Exit.NOT_FOUND, f"{problem}; output of pytest in {root}:\n{tail}", "has the test changed?")

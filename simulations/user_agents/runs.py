@@ -1,4 +1,8 @@
-"""Runs of users' agents: draw one from a seed, carry it out, make a picture of it, make it smaller."""
+"""Generates, executes, diagrams and shrinks simulated runs of users' agents.
+
+A `Run` is a set of cluster options and a fault schedule, both derived from a seed by swarm testing: each seed enables
+a random subset of the fault kinds. A crash point is a named location in the protocol where a process can be killed.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +39,7 @@ if TYPE_CHECKING:
 
 _KILLED: Final = (CoroutineType, GeneratorType, AsyncGeneratorType)
 LOSING: Final = ("crash", "takeover", "leave", "power-cut", "disk-died")
-"""Kinds of faults that end lives of participants. ``crash-at`` also does so at participants' points."""
+"""Fault kinds that terminate a participant process. So does ``crash-at``, at a participant's crash points."""
 _BACK_NS: Final = 4 * SECOND
 _PARTICIPANTS_POINTS: Final = ("local.", "pack.", "snapshot.", "report.")
 
@@ -43,22 +47,22 @@ _PARTICIPANTS_POINTS: Final = ("local.", "pack.", "snapshot.", "report.")
 def draw(
     seed: int, plan: UserPlan, *, kinds: list[str] | None, points: Sequence[str] | None, steps: int, user: UserTest
 ) -> Run:
-    """Draw the run of a seed: as the swarm does, but shorter, and without options that the agents determine.
+    """Generate a seed's run. It is shorter than a built-in workload's, and the agents determine some options.
 
     Args:
         seed: Seed of the run.
         plan: The users' agents.
-        kinds: Only these kinds of faults; None: by the swarm's rule.
-        points: Crash at each of these points; None: at one that the seed chooses, if the swarm draws any fault.
-        steps: Most events.
-        user: Description by which the test is found again.
+        kinds: Inject only these fault kinds; None lets the seed choose.
+        points: Crash at each of these points; None lets the seed choose one, if the run has any fault.
+        steps: Maximum number of events.
+        user: Identifies the test, so that it can be rerun.
     """
     options = draw_options(seed)
     random = stream(seed, "user")
     options.workload, options.topology = "user", plan.topology
     if plan.topology == ANY:
         options.topology = stream(seed, "user topology").pick(TOPOLOGIES)
-    # It is not known how much users' agents send and keep. Tiny windows or packs might never carry it.
+    # Users' message and state sizes are unknown and might never fit tiny windows or packs, so use production limits.
     production = Options(seed=seed, recording_bytes_max=options.recording_bytes_max)
     for name in LIMITS:
         setattr(options, name, getattr(production, name))
@@ -70,50 +74,50 @@ def draw(
     options.disk = options.disk and bool(random.chance(1, 4)) and not isinstance(plan, MomentPlan)
     if plan.eventually or plan.sinks:  # both wait for epochs
         options.recording_bytes_max = max(options.recording_bytes_max, 16 * RECORDING_ENOUGH)
-    chosen = _draw_recovery(options, plan, kinds)
-    if points is None and kinds is None and chosen:
-        # As many consecutive seeds as there are points try each of them once.
+    faults = _draw_recovery(options, plan, kinds)
+    if points is None and kinds is None and faults:
+        # Round-robin, so that consecutive seeds cover every point.
         points = (POINTS[seed % len(POINTS)],)
-    # Crashes are far enough apart that the participant is a member again, so that the next point is passed.
-    apart = options.lease_ns + _BACK_NS
-    options.faults_ns = max(options.faults_ns, apart * len(points or ()))
-    for place, name in enumerate(points or ()):
+    # Leave time between crashes for the participant to rejoin; otherwise it would not reach the next point.
+    spacing_ns = options.lease_ns + _BACK_NS
+    options.faults_ns = max(options.faults_ns, spacing_ns * len(points or ()))
+    for index, name in enumerate(points or ()):
         point = Fault(kind="crash-at", point=name)
         # Early, because a crash that is armed has no effect if its point is not passed before all faults end.
         point.at_ns, point.for_ns = (
-            place * apart + random.between(SECOND // 4, SECOND),
+            index * spacing_ns + random.between(SECOND // 4, SECOND),
             log_uniform(random, 20 * MS, 2 * SECOND),
         )
         if random.chance(2, 3) and not _loses(point) and not options.recovery:
-            chosen = [fault for fault in chosen if not _loses(fault)]
-        chosen.append(point)
+            faults = [fault for fault in faults if not _loses(fault)]
+        faults.append(point)
         if name.startswith("abort"):
             # If nothing else aborts an epoch, an operator does.
-            chosen += [Fault(kind="abort", at_ns=point.at_ns, point="order.sent", nth=nth) for nth in (1, 4, 9)]
-    return Run(options=options, faults=sorted(chosen, key=lambda fault: (fault.at_ns, fault.kind)), user=user)
+            faults += [Fault(kind="abort", at_ns=point.at_ns, point="order.sent", nth=nth) for nth in (1, 4, 9)]
+    return Run(options=options, faults=sorted(faults, key=lambda fault: (fault.at_ns, fault.kind)), user=user)
 
 
 def _draw_recovery(options: Options, plan: UserPlan, kinds: list[str] | None) -> list[Fault]:
-    """Decide how agents come back after a crash, and draw the faults that such a world can have."""
-    asked = {*(kinds or ())}
-    # After these, there may be nothing that agents could come back from.
-    lasting = {*NOT_WITH_DEPLOYS, *SPOILING, *ELSEWHERE_ONLY, *LOSSES_ONLY} & asked
-    if plan.hosts_kinds and lasting:
-        raise ConfigError("faults", f"worlds with hosts= or begin= have no {', '.join(sorted(lasting))}")
-    if not plan.hosts_kinds and (plan.after_loss or lasting):
+    """Choose how agents recover from a crash, and generate faults that are compatible with that choice."""
+    requested = {*(kinds or ())}
+    # These faults may leave no state to recover from.
+    destructive = {*NOT_WITH_DEPLOYS, *SPOILING, *ELSEWHERE_ONLY, *LOSSES_ONLY} & requested
+    if plan.hosts_kinds and destructive:
+        raise ConfigError("faults", f"runs with hosts= or begin= do not support {', '.join(sorted(destructive))}")
+    if not plan.hosts_kinds and (plan.after_loss or destructive):
         if plan.durability != ANY:
-            why = "after_loss=True" if plan.after_loss else f"the fault {min(lasting)}"
-            raise ConfigError("durability", f"with {why}, agents begin anew after a crash: leave one of them out")
+            why = "after_loss=True" if plan.after_loss else f"the fault {min(destructive)}"
+            raise ConfigError("durability", f"with {why}, agents lose their state in a crash; remove one of the two")
         return draw_faults(options, kinds, force=False)
     options.recovery = options.deploys = True
-    of_turns = sorted(asked.intersection(TURNS_ONLY))
-    if plan.durability == "epoch" and of_turns:
-        raise ConfigError("faults", f'worlds with durability="epoch" have no {", ".join(of_turns)}')
-    drawn_turns = plan.durability == ANY and stream(options.seed, "user durability").chance(1, 3)
-    if plan.durability == "turn" or of_turns or drawn_turns:
+    turn_faults = sorted(requested.intersection(TURNS_ONLY))
+    if plan.durability == "epoch" and turn_faults:
+        raise ConfigError("faults", f'runs with durability="epoch" do not support {", ".join(turn_faults)}')
+    seed_chose_turns = plan.durability == ANY and stream(options.seed, "user durability").chance(1, 3)
+    if plan.durability == "turn" or turn_faults or seed_chose_turns:
         for_turns(options)
-    drawn = draw_faults(options, kinds, force=False)
-    return with_deploys(options, drawn) if kinds is None else drawn
+    faults = draw_faults(options, kinds, force=False)
+    return with_deploys(options, faults) if kinds is None else faults
 
 
 def _loses(fault: Fault) -> bool:
@@ -121,22 +125,22 @@ def _loses(fault: Fault) -> bool:
 
 
 def run_plan(
-    plan: UserPlan, what: Run, *, trace_file: TextIO | None = None, recorder: Recorder | None = None
+    plan: UserPlan, spec: Run, *, trace_file: TextIO | None = None, recorder: Recorder | None = None
 ) -> tuple[Outcome, int]:
-    """Carry out one run of users' agents.
+    """Execute one run of users' agents.
 
     Returns:
         The outcome, and the number of cuts that the invariants have checked.
     """
     # Handlers often use this global generator, so a run sets its seed.
     before = global_random.getstate()
-    global_random.seed(what.options.seed)
-    # The coroutines of killed processes are closed without their loop and context. A framework's `finally` then raises.
+    global_random.seed(spec.options.seed)
+    # Killed processes' coroutines are closed without their loop and context, which makes frameworks' cleanup raise.
     hook = sys.unraisablehook
-    sys.unraisablehook = lambda told: None if isinstance(told.object, _KILLED) else hook(told)
+    sys.unraisablehook = lambda unraisable: None if isinstance(unraisable.object, _KILLED) else hook(unraisable)
     try:
-        plan.begin_run(what)
-        outcome = run(what, trace_file=trace_file, recorder=recorder, make_workload=plan.workload)
+        plan.begin_run(spec)
+        outcome = run(spec, trace_file=trace_file, recorder=recorder, make_workload=plan.workload)
     finally:
         plan.end_run()
         global_random.setstate(before)
@@ -146,23 +150,23 @@ def run_plan(
 
 
 def in_words(outcome: Outcome) -> str:
-    """What a run has broken. Users know their own rules by name, but not the numbers of the simulator's."""
+    """Describe the violated invariant. Users know their own by name, but not the simulator's ids such as L9."""
     if outcome.invariant == "L9":
         return "the rule that every turn ends"
     return "a promise of Cleancut itself" if re.fullmatch(r"[ILP]\d+\w?", outcome.invariant) else outcome.invariant
 
 
 def picture(
-    plan: UserPlan, what: Run, *, epoch: int | None = None, begin: int | None = None, end: int | None = None
+    plan: UserPlan, spec: Run, *, epoch: int | None = None, begin: int | None = None, end: int | None = None
 ) -> tuple[str, list[str]]:
     """A run as a space-time diagram.
 
     Args:
         plan: The users' agents.
-        what: The run.
-        epoch: As for `simulations.commands.pictures.scene.scene_of`.
-        begin: As for `simulations.commands.pictures.scene.scene_of`.
-        end: As for `simulations.commands.pictures.scene.scene_of`.
+        spec: The run.
+        epoch: The epoch whose cut is shown; None chooses one.
+        begin: Start of the time window in ns; None: shortly before the cut.
+        end: End of the time window in ns; None: shortly after the cut.
 
     Returns:
         The SVG, and a description in sentences.
@@ -176,7 +180,7 @@ def picture(
     from simulations.commands.pictures.scene import scene_of
 
     recorder = Recorder()
-    outcome, _ = run_plan(plan, what, recorder=recorder)
+    outcome, _ = run_plan(plan, spec, recorder=recorder)
     scene = scene_of(recorder, outcome, epoch=epoch, begin=begin, end=end)
     return drawn(scene), sentences(scene)
 
@@ -187,7 +191,7 @@ class UserShrinker(Shrinker):
     def __init__(
         self,
         plan: UserPlan,
-        what: Run,
+        spec: Run,
         outcome: Outcome,
         *,
         tell: Callable[[str], None],
@@ -195,7 +199,7 @@ class UserShrinker(Shrinker):
         smaller: Callable[[Run], None],
     ) -> None:
         super().__init__(
-            what,
+            spec,
             outcome,
             tell=tell,
             trials_max=trials_max,
@@ -218,23 +222,23 @@ class UserShrinker(Shrinker):
     def _without_messages(self) -> Iterator[Run]:
         """Runs that each leave out one more `start` message.
 
-        An invariant may need one of them, and is then broken without it in any run. That would be another failure, so such a
-        message stays.
+        An invariant may depend on a message and fail without it even in a fault-free run. That would be a different
+        failure, so such a message is kept.
         """
         for number in range(self._plan.messages_from_outside):
             user = self.what.user
-            assert user is not None, "users' runs say whose they are"
+            assert user is not None, "a run of users' agents names its test"
             if number in user.left_out or not self.what.faults:
                 continue
             less = msgspec.structs.replace(user, left_out=sorted([*user.left_out, number]))
             trial = msgspec.structs.replace(self.what, user=less)
-            calm = self.attempt(msgspec.structs.replace(trial, faults=[]))
-            if calm is not None and calm.ok:
+            fault_free = self.attempt(msgspec.structs.replace(trial, faults=[]))
+            if fault_free is not None and fault_free.ok:
                 yield trial
 
 
-def _merged(what: Run, nodes: int) -> Run:
-    """The run with fewer participants. The last one hosts the agents of those that are left out, and gets their faults."""
+def _merged(spec: Run, nodes: int) -> Run:
+    """Return the run with fewer participants. The last one inherits the agents and faults of those removed."""
 
     def moved(name: str) -> str:
         if not (name.startswith("p") and name[1:].isdecimal()):
@@ -243,7 +247,7 @@ def _merged(what: Run, nodes: int) -> Run:
 
     faults = [
         msgspec.structs.replace(fault, who=moved(fault.who), other=moved(fault.other))
-        for fault in what.faults
+        for fault in spec.faults
         if not fault.other or moved(fault.who) != moved(fault.other)
     ]
-    return msgspec.structs.replace(with_options(what, nodes=nodes), faults=faults)
+    return msgspec.structs.replace(with_options(spec, nodes=nodes), faults=faults)

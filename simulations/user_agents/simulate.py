@@ -1,4 +1,4 @@
-"""`simulate` runs users' own agents, unmodified, in simulated worlds with failures. It is for their tests.
+"""`simulate` lets a test run its own agents, unmodified, in a simulated cluster with injected faults.
 
 ::
 
@@ -10,24 +10,25 @@
             seeds=range(50),
         )
 
-Each seed draws a world (latencies, intervals, coordinators, a store) and its faults. The agents are the real ones, and so are
-participants and coordinators, with their effect ledgers and logs. All built-in oracles judge every epoch, then the test's invariant
-does. Handlers run on an event loop with virtual time, which has no sockets and no processes.
+Each seed generates a cluster configuration (latencies, intervals, coordinators, a store) and its faults. Agents,
+participants and coordinators run their real code, including effect ledgers and logs. Every epoch is checked by the
+built-in oracles and then by the test's invariant. Handlers run on an event loop with virtual time, which supports
+neither sockets nor subprocesses.
 
-After a crash the agents come back as in production: by a rollback, or from their log of turns. With ``after_loss`` they do not: a
-participant begins again with fresh agents, and gets its `start` messages again. `Cut.total` then accounts for messages to and from
-lives that have ended. With ``hosts`` nothing is ever lost.
+After a crash, agents recover as in production: by a rollback, or from their turn log. With ``after_loss`` they do not:
+the participant restarts with fresh agents and receives its `start` messages again. `Cut.total` then accounts for
+messages to and from terminated processes. With ``hosts``, state is never lost.
 
-A failure is stored as a replay file, by default in the folder ``.cleancut`` of the tests' root. The message has commands that run it
-again, make it smaller and draw it. They start the test with these variables, which you can also set yourself:
+A failure is saved as a replay file, by default in ``.cleancut`` under the tests' root. The failure message lists
+commands to replay, shrink and draw it. They run the test with these variables, which you can also set yourself:
 
 ==================  ==================================================================================================
-``SIM_SEED=n``      only this seed; its trace is printed
-``SIM_REPLAY=f``    only the run of this replay file; its trace is printed
-``SIM_SHRINK=1``    a failure is made smaller before it is reported (or a number: runs at most); the smaller one is kept too
-``SIM_EXPLAIN=f``   the failure (of one seed or file: the run) is drawn into this SVG file
-``SIM_TRACE=f``     the trace of one seed or file goes there instead
-``SIM_DIR=d``       replay files are kept there
+``SIM_SEED=n``      run only this seed, and print its trace
+``SIM_REPLAY=f``    run only this replay file, and print its trace
+``SIM_SHRINK=1``    shrink a failure before reporting it, and save both runs; a larger number limits the trial runs
+``SIM_EXPLAIN=f``   draw the failure, or the single selected run, into this SVG file
+``SIM_TRACE=f``     write the selected run's trace to this file instead of printing it
+``SIM_DIR=d``       save replay files in this folder
 ==================  ==================================================================================================
 """
 
@@ -77,11 +78,11 @@ class Simulated:
     cuts: int = 0
     """Number of cuts that the invariant has checked."""
     crash_points: dict[str, int] = field(default_factory=dict)
-    """Point at which a process was meant to crash -> number of crashes there; 0: no run passed it in time."""
+    """Crash point -> number of crashes there. 0 means that no run reached the point in time."""
     outputs: dict[int, dict[str, list[Any]]] = field(default_factory=dict)
-    """Seed -> sink -> the payloads that it had taken when the run ended, in order."""
+    """Seed -> sink -> the payloads delivered by the end of the run, in order."""
     only_failed: dict[str, str] = field(default_factory=dict)
-    """``Class.method`` -> how it failed, for each handler that succeeded in no seed. Each is also a `RuntimeWarning`."""
+    """``Class.method`` -> how it failed, for each handler that never succeeded. Each is also a `RuntimeWarning`."""
 
     def statistics(self) -> dict[str, int]:
         """Sums over all seeds."""
@@ -135,46 +136,51 @@ def simulate(
     """Run agents under seeded failures.
 
     Args:
-        make_agents: Gives fresh agents, the same ones each time; called for every life of a participant. Each agent gets a
-            participant of its own, each list of agents shares one. With `begin` it may be a list of classes, each of which
-            stands for all agents of its kind in that moment.
-        begin: A `Moment` from which each run goes on, or the source of one. Steps then do not call their functions.
-        stand_ins: With `begin`: a step's name or function -> a function that takes its arguments, or its result. For steps
-            that have no recorded result.
-        leaps: With `begin`: so often a run leaps ahead to a later timer. With odd seeds, people then decide only after some of these.
-        replay: A replay file, whose run is carried out in place of `seeds`.
+        make_agents: Returns fresh instances of the same agents; called whenever a participant starts. Each agent gets
+            its own participant, and a nested list of agents shares one. With `begin` it may be a list of classes,
+            each covering all agents of its kind in that moment.
+        begin: A `Moment` (a recorded epoch) from which each run continues, or its source. Steps then do not call
+            their functions.
+        stand_ins: With `begin`: replacements for steps that have no recorded result. Maps a step's name or function
+            to a result, or to a function that takes the step's arguments.
+        leaps: With `begin`: how many times a run may advance the clock to a later timer. With odd seeds, `answer` and
+            `settle` are postponed until after some of these leaps.
+        replay: A replay file to run instead of `seeds`.
         hosts: As for `Participant`. All participants share these kinds.
-        idle_after: As for `Participant`, or ``any``: each seed draws a time of up to 2 s.
-        start: (agent id, message) from outside; the agent finds them in its mailbox when it begins.
-        invariant: Called with each cut that holds all agents. False or an exception is a violation; None is not. May be several.
-        seeds: Seeds; each gives another world.
-        faults: Only these kinds (see `simulations.faults.injection.KINDS`); none if empty. Default: the swarm draws.
-        crash_points: Points of the protocol (see `simulations.faults.points.POINTS`), or ``"all"``. For each point at least one
-            seed kills the first process that passes it, and starts it again after a while. Coordinators pass most points;
-            participants pass those of ``local``, ``pack``, ``snapshot`` and ``report``.
-            `Simulated.crash_points` says which crashes happened; a point that no process passed was not tested.
-            Default: one point for each seed, in turn, if the swarm draws faults.
-        steps: Events of a run after which it counts as stuck.
-        participants: Spread the agents over so many participants instead.
-        topology: Which participants may send to which: one of `simulations.options.TOPOLOGIES`, or ``any``: each seed draws one.
-            Default: all to all, as for participants without ``targets``. A message without a channel becomes a dead letter.
-        messages: Not needed: a message type is known from when it is first sent or handled.
-        after_loss: Agents that crash lose their memory and begin anew, and the cuts after that are judged, too. Faults that
-            leave nothing to come back from, such as ``leave`` and ``store-rot``, also cause such losses if `faults` names them.
-        patience: Virtual seconds after which a handler in the healed world counts as one that waits for ever. A handler that
-            sleeps for longer does not count.
-        eventually: As `invariant`, but it has to hold only once, in a cut within `patience` after the faults have ended.
-        sinks: Names of the sinks to which agents emit. Of a sink object only the name is used. `Cut.delivered` and
-            `Simulated.outputs` have the payloads.
-        answer: Called once for each question of `Context.ask`, up to a second after it was asked. Returns the answer, or ``...``
-            to give none.
-        settle: Called for a turn whose step is in doubt or has diverged. Returns what `Participant.settle` takes, or ``...``.
-            Without it such a turn stays parked, and is named in `Cut.put_aside`.
-        reset: Called before each run, to empty what the test keeps outside of the agents, such as a bank that only pretends.
-        durability: As for `Participant`, or ``any``: one seed in three has ``turn``.
+        idle_after: As for `Participant`, or ``any``: each seed picks a time of up to 2 s.
+        start: (agent id, message) pairs, placed in the agent's mailbox when it starts.
+        invariant: One or more functions, called with each cut that contains all agents. Returning False or raising is
+            a violation; returning None is not.
+        seeds: The seeds to run. Each generates a different configuration and fault schedule.
+        faults: Inject only these kinds (see `simulations.faults.injection.KINDS`); none if empty. By default each seed
+            picks a random subset.
+        crash_points: Points in the protocol (see `simulations.faults.points.POINTS`), or ``"all"``. For each point, at
+            least one seed kills the first process that reaches it, and restarts it later. Most points are in
+            coordinators; those of ``local``, ``pack``, ``snapshot`` and ``report`` are in participants.
+            `Simulated.crash_points` reports which crashes happened; a point that no process reached was not tested.
+            Default: one point per seed, round-robin, if the seed has randomly chosen faults.
+        steps: Number of events after which a run counts as stuck.
+        participants: Spread the agents over this many participants instead.
+        topology: Which participants may send to which: one of `simulations.options.TOPOLOGIES`, or ``any`` to let each
+            seed pick. Default: a full mesh, as for participants without ``targets``. A message without a channel
+            becomes a dead letter.
+        messages: Not needed: a message type is registered when it is first sent or handled.
+        after_loss: Crashed agents restart with empty state, and later cuts are checked too. Faults that leave nothing
+            to recover from, such as ``leave`` and ``store-rot``, also cause such losses if `faults` names them.
+        patience: Virtual seconds, once the faults have ended, after which an unfinished handler counts as hung. A
+            handler that sleeps for longer is exempt.
+        eventually: Like `invariant`, but must hold only once, in a cut within `patience` after the faults have ended.
+        sinks: Names of the sinks to which agents emit. For a sink object, only its name is used. `Cut.delivered` and
+            `Simulated.outputs` contain the payloads.
+        answer: Called once for each question of `Context.ask`, up to a second after it was asked. Returns the answer,
+            or ``...`` to leave the question open.
+        settle: Called for a turn whose step is in doubt or has diverged. Returns a decision for `Participant.settle`,
+            or ``...``. Without it, such a turn stays parked and is listed in `Cut.put_aside`.
+        reset: Called before each run, to clear state that the test keeps outside the agents, such as a fake bank.
+        durability: As for `Participant`, or ``any``: one seed in three uses ``turn``.
 
     Returns:
-        Outcomes and numbers.
+        The outcomes and statistics of all runs.
 
     Raises:
         AssertionError: A seed fails. The message has the seed, the reason, and commands that run it again.
@@ -188,15 +194,15 @@ def simulate(
             MomentPlan, moment=moment, stand_ins=stand_ins or {}, leaps=leaps, hosts=hosts, idle_after=idle_after
         )
     elif leaps:
-        raise ConfigError("leaps", "they are for begin=; without it, eventually= and patience= reach later timers")
+        raise ConfigError("leaps", "requires begin=; without it, use eventually= and patience= to reach later timers")
     elif stand_ins is not None:
-        raise ConfigError("stand_ins", "they are for begin=; without it, steps call their own functions")
+        raise ConfigError("stand_ins", "requires begin=; without it, steps call their own functions")
     plan = make_plan(
         make_agents,
         start=tuple(start),
         invariants=_several(invariant),
-        eventually=tuple(_plain("eventually", each) for each in _several(eventually)),
-        sinks=tuple(each if isinstance(each, str) else each.name for each in _several_sinks(sinks)),
+        eventually=tuple(_plain("eventually", condition) for condition in _several(eventually)),
+        sinks=tuple(sink if isinstance(sink, str) else sink.name for sink in _several_sinks(sinks)),
         answer=_plain("answer", answer),
         settle=_plain("settle", settle),
         reset=_plain("reset", reset),
@@ -211,42 +217,43 @@ def simulate(
     points = None if crash_points is None else _points(crash_points)
     test = current_test()
     call = CALLS.next(test)
-    given = list(seeds)
+    all_seeds = list(seeds)
     stored = _stored(call, plan)
     if stored is not None and stored.user is not None and stored.user.call != call:
         return Simulated()  # another call of `simulate` in this test is requested
     only = _only_seed()
-    chosen = given if only is None else [only]
-    whose = user_test(test, call)
+    chosen = all_seeds if only is None else [only]
+    test_info = user_test(test, call)
 
     def drawn(seed: int) -> Run:
-        share = None if points is None else _share(points, given, seed)
-        return draw(seed, plan, kinds=kinds, points=share, steps=steps, user=whose)
+        share = None if points is None else _share(points, all_seeds, seed)
+        return draw(seed, plan, kinds=kinds, points=share, steps=steps, user=test_info)
 
     runs = map(drawn, chosen) if stored is None else iter([stored])
     if replay is not None and stored is None:
-        kept = _read("replay", os.fspath(replay), call, plan)
-        assert kept.user is not None, "it was checked"
-        if only in {None, kept.options.seed}:
-            runs = iter([replace(kept, user=replace(whose, left_out=kept.user.left_out))])
-    found = Simulated(crash_points=dict.fromkeys(points or (), 0))
-    for what in runs:
-        one = Reported(plan, what, test=test, alone=stored is not None or only is not None)
-        one.carry_out()
-        found.add(what, one.outcome, one.cuts)
-        found.outputs[what.options.seed] = plan.outside.delivered()
-    found.only_failed = plan.handlers.only_failed()
-    for sentence in found.only_failed.values():
+        saved = _read("replay", os.fspath(replay), call, plan)
+        assert saved.user is not None, "it was checked"
+        if only in {None, saved.options.seed}:
+            runs = iter([replace(saved, user=replace(test_info, left_out=saved.user.left_out))])
+    result = Simulated(crash_points=dict.fromkeys(points or (), 0))
+    for run in runs:
+        reported = Reported(plan, run, test=test, alone=stored is not None or only is not None)
+        reported.carry_out()
+        result.add(run, reported.outcome, reported.cuts)
+        result.outputs[run.options.seed] = plan.outside.delivered()
+    result.only_failed = plan.handlers.only_failed()
+    for sentence in result.only_failed.values():
         warnings.warn(f"simulate: {sentence}", RuntimeWarning, stacklevel=2)
-    if plan.invariants and not found.cuts and chosen and only is None and stored is None:
+    if plan.invariants and not result.cuts and chosen and only is None and stored is None:
         raise AssertionError(
-            f"the invariant saw no cut in {len(chosen)} seeds: {found.statistics()['epochs_committed']} epochs committed, "
-            f"none with all agents in their first life; take more seeds, fewer kinds of faults, or after_loss=True"
+            f"the invariant saw no cut in {len(chosen)} seeds: "
+            f"{result.statistics()['epochs_committed']} epochs committed, "
+            "none with all agents present and no state lost; use more seeds, fewer kinds of faults, or after_loss=True"
         )
-    return found
+    return result
 
 
-# --- what is asked for ------------------------------------------------------------------------------------------------
+# --- argument parsing -------------------------------------------------------------------------------------------------
 
 
 def _several(given: Any) -> tuple[Any, ...]:  # noqa: ANN401 - one function or several
@@ -259,7 +266,7 @@ def _several_sinks(given: Iterable[SinkName | str]) -> Iterable[SinkName | str]:
 
 def _plain(name: str, function: _Function) -> _Function:
     if function is not None and (not callable(function) or iscoroutinefunction(function)):
-        raise ConfigError(name, f"{function!r} is no plain function; give one that is defined without async")
+        raise ConfigError(name, f"{function!r} is not a synchronous function; pass one that is defined without async")
     return function
 
 
@@ -272,7 +279,7 @@ def _only_seed() -> int | None:
     except ValueError:
         seed = 2**63
     if not -(2**63) <= seed < 2**63:
-        raise ConfigError(SEED, f"{text[:80]!r} is no seed")
+        raise ConfigError(SEED, f"{text[:80]!r} is not a valid seed; expected a 64-bit integer")
     return seed
 
 
@@ -288,7 +295,7 @@ def _read(setting: str, name: str, call: int, plan: UserPlan) -> Run:
     except (OSError, ValueError) as error:
         raise ConfigError(setting, f"{name}: {error}") from None
     if stored.user is None:
-        raise ConfigError(setting, f"{name} is no run of users' agents: cleancut simulate replay {name}")
+        raise ConfigError(setting, f"{name} is a run of a built-in workload; use: cleancut simulate replay {name}")
     if stored.user.call == call and stored.options.nodes > len(plan.groups):
         raise ConfigError(
             setting,
@@ -299,7 +306,7 @@ def _read(setting: str, name: str, call: int, plan: UserPlan) -> Run:
 
 def _nanoseconds(name: str, seconds: float) -> int:
     if not 0 < seconds <= 1e9:
-        raise ConfigError(name, f"{seconds} is no number of seconds from 0 to 1e9")
+        raise ConfigError(name, f"must be positive and at most 1e9 seconds, got {seconds}")
     return int(seconds * SECOND)
 
 
@@ -310,11 +317,11 @@ def _points(crash_points: Iterable[str]) -> list[str]:
     return [point for point in POINTS if point in chosen]
 
 
-def _known(setting: str, what: str, given: Iterable[str], known: tuple[str, ...]) -> list[str]:
+def _known(setting: str, noun: str, given: Iterable[str], known: tuple[str, ...]) -> list[str]:
     names = sorted({given} if isinstance(given, str) else set(given))
     for name in names:
         if name not in known:
-            raise ConfigError(setting, f"there is no {what} {name!r}; there are {', '.join(sorted(known))}")
+            raise ConfigError(setting, f"unknown {noun} {name!r}; choose from {', '.join(sorted(known))}")
     return names
 
 
@@ -323,8 +330,8 @@ def _share(points: list[str], seeds: list[int], seed: int) -> list[str]:
     if not points:
         return []
     count = max(1, len(seeds))
-    place = seeds.index(seed) if seed in seeds else seed % count
+    index = seeds.index(seed) if seed in seeds else seed % count
     if count >= len(points):
-        return [points[place % len(points)]]
-    each = -(-len(points) // count)
-    return points[place * each : (place + 1) * each]
+        return [points[index % len(points)]]
+    per_seed = -(-len(points) // count)
+    return points[index * per_seed : (index + 1) * per_seed]

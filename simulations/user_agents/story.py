@@ -1,6 +1,7 @@
-"""The turns of one future of a moment, in the words of ``cleancut task show``.
+"""Records the turns of a run that starts from a recorded epoch, and formats them like ``cleancut task show``.
 
-They are noted from outside. To turn the cluster's history on would make another run of the same seed.
+A task is the set of turns caused by one input. Turns are recorded by patching `Turn`, because enabling the cluster's
+own history would change the run that a seed produces.
 """
 
 from __future__ import annotations
@@ -37,18 +38,18 @@ if TYPE_CHECKING:
 
 TASKS_MAX: Final = 5
 TURNS_MAX: Final = 30
-"""Of each task, the last ones."""
+"""How many of each task's most recent turns are shown."""
 _LAST: Final = 8
 _COLUMNS: Final = 140
 
 
 class Story:
-    """Notes the turns of one run.
+    """Records the turns of one run.
 
     Attributes:
-        set: The sorts of timers that turns have set.
-        came: The sorts of timers, answers and timeouts that turns have had.
-        judged: The last epoch that the rules were asked about.
+        set: Labels of the timers that turns have set.
+        came: Labels of the timers, answers and timeouts that turns have received.
+        judged: The last epoch checked against the user's rules.
     """
 
     def __init__(self) -> None:
@@ -57,19 +58,20 @@ class Story:
         self.came: set[str] = set()
         self.judged = 0
         self._turns: dict[tuple[int, bytes], records.Turn] = {}
-        """By incarnation and id: a turn that a crash has taken out of its log runs again."""
+        """Keyed by incarnation and turn id, so that a turn rerun after a crash replaces its lost first run."""
         self._links: records.Links = {}
+        """The ancestry of the incarnations, which determines the turns that a rollback has undone."""
         self._number = 0
 
     def watch(self, patcher: Patcher) -> None:
-        """Note each turn's end, until the patches are undone."""
+        """Record each turn's outcome until the patches are undone."""
 
         def committed(commit: Callable[..., TurnResult]) -> Callable[..., TurnResult]:
             def commits(turn: Turn, *arguments: object, **keywords: object) -> TurnResult:
                 record, result = self._record(turn), commit(turn, *arguments, **keywords)
-                record.sends, record.outputs = [each[0] for each in result.sends], [*result.outputs]
-                record.timers = [each[:2] for each in result.timers]
-                self.set.update(timer_of(each) for _, each in record.timers if each.type != CANCEL_TIMER_TYPE)
+                record.sends, record.outputs = [send[0] for send in result.sends], [*result.outputs]
+                record.timers = [timer[:2] for timer in result.timers]
+                self.set.update(timer_of(timer) for _, timer in record.timers if timer.type != CANCEL_TIMER_TYPE)
                 if record.sends or record.steps or not turn.envelope.type.startswith(RESERVED_PREFIX):
                     self._turns[record.incarnation, record.message.turn_id] = record
                 return result
@@ -91,23 +93,25 @@ class Story:
         patcher.method(Turn, "rollback", failed)
 
     def _record(self, turn: Turn) -> records.Turn:
-        life: Any = self.cluster.acting
-        message, machine, now = turn.envelope, life.machine, life.now
+        process: Any = self.cluster.acting
+        message, machine, now = turn.envelope, process.machine, process.now
         self._links |= {} if machine.ancestry is None else machine.ancestry.links()
         self._number = max(self._number + 1, (self.cluster.wall_at_start + now) // 1000)
-        place = self._number, now - turn.began, machine.incarnation, machine.newest_epoch
-        record = records.Turn(*place, message, records.COMMITTED, "", turn.context.attempt)
-        record.steps = [records.step_of(each, {}) for each in turn.steps_for_log() if each.kind not in {TRAIL, CANCEL}]
-        ends = (ANSWER if each.state == "done" else TIMEOUT for each in record.steps if each.kind == "question")
-        self.came.update(of_kind(each, message.target) for each in ends)
+        position = self._number, now - turn.began, machine.incarnation, machine.newest_epoch
+        record = records.Turn(*position, message, records.COMMITTED, "", turn.context.attempt)
+        record.steps = [
+            records.step_of(entry, {}) for entry in turn.steps_for_log() if entry.kind not in {TRAIL, CANCEL}
+        ]
+        outcomes = (ANSWER if step.state == "done" else TIMEOUT for step in record.steps if step.kind == "question")
+        self.came.update(of_kind(outcome, message.target) for outcome in outcomes)
         if message.source == message.target:
             self.came.add(timer_of(message))
         return record
 
     def lines(self) -> list[str]:
-        """The tasks that have led to the last epoch that was judged. Those with the latest turns come last."""
+        """Format the tasks that led to the last checked epoch, with the most recently active task last."""
         tasks: dict[str, list[records.Turn]] = {}
-        seen = sorted((each for each in self._turns.values() if each.after < self.judged), key=lambda each: each.number)
+        seen = sorted((turn for turn in self._turns.values() if turn.after < self.judged), key=lambda turn: turn.number)
         for turn in seen:
             tasks[turn.message.origin] = turns = tasks.pop(turn.message.origin, [])
             turns.append(turn)
@@ -121,21 +125,23 @@ class Story:
             lines.append(f"{f'task {origin}' if origin else 'without an input'}: {count} since the epoch")
             assert self.cluster.recorded is not None, "it began with a moment"
             lines += tree_lines(msgspec.to_builtins(lookup.task(origin).turns), self.cluster.recorded.started_at / 1e6)
-        if len(kept := [*filterfalse(records.Line([self._links]).undone, seen)]) > 1:
-            order = ", ".join(f"{each.message.type} at {each.message.target}" for each in kept[-_LAST:])
+        kept = [*filterfalse(records.Line([self._links]).undone, seen)]
+        if len(kept) > 1:
+            order = ", ".join(f"{turn.message.type} at {turn.message.target}" for turn in kept[-_LAST:])
             lines.append(f"the last turns have ended in this order: {order}")
         return [safe(line, scripts=True) for line in lines]
 
 
 def as_picture(lines: list[str]) -> str:
-    """These lines as SVG. The first is its title."""
+    """Render lines of text as SVG, using the first as the title."""
     rows = [
         row for line in lines for row in wrap(safe(line, scripts=True), _COLUMNS, subsequent_indent=" " * 20) or [""]
     ]
     width, height = 32 + 8 * max(map(len, rows)), 28 + 20 * len(rows)
     texts = "".join(
-        f'<text x="16" y="{28 + 20 * at}" xml:space="preserve" style="font:{"" if at else "bold "}13px monospace">{escape(row)}</text>\n'
-        for at, row in enumerate(rows)
+        f'<text x="16" y="{28 + 20 * index}" xml:space="preserve" '
+        f'style="font:{"" if index else "bold "}13px monospace">{escape(row)}</text>\n'
+        for index, row in enumerate(rows)
     )
     return (
         f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" viewBox="0 0 {width} {height}">\n'

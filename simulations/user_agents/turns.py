@@ -1,4 +1,4 @@
-"""What a run of users' agents adds to their turns: the `start` messages, and a count of the handlers that fail."""
+"""Patches the agent runtime during `simulate` to inject the `start` messages and count handler failures."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class Handlers:
-    """How the turns of each handler have ended."""
+    """Successes and failures of each handler."""
 
     def __init__(self) -> None:
         self.succeeded: set[str] = set()
@@ -40,13 +40,13 @@ class Handlers:
 
 @contextmanager
 def watched_turns(handlers: Handlers, start: Callable[[str], Sequence[tuple[int, object]]]) -> Iterator[None]:
-    """Count turns, and give each agent its `start` messages whenever it begins.
+    """Count turn outcomes, and give each agent its `start` messages whenever it starts with fresh state.
 
-    They lie behind its ``on_start``, and their ids come from that message's. So every cut has them once, and after a
-    rollback to the beginning their steps are found again.
+    The messages are queued right after ``on_start``, and their ids derive from that message's id. Every cut therefore
+    contains them once, and their recorded steps still match after a rollback to the initial state.
 
     Args:
-        handlers: Gets the counts.
+        handlers: Receives the counts.
         start: Agent -> its messages, each with its number.
     """
 
@@ -54,10 +54,10 @@ def watched_turns(handlers: Handlers, start: Callable[[str], Sequence[tuple[int,
         def begin(host: AgentHost, *arguments: Any, **keywords: Any) -> None:  # noqa: ANN401 - the method's own
             start_fresh(host, *arguments, **keywords)
             first = host.mailbox[0][0].id
-            for place, (number, message) in enumerate(start(host.id), 1):
+            for position, (number, message) in enumerate(start(host.id), 1):
                 identity = blake3(first + b"%d" % number).digest(length=MESSAGE_ID_BYTES)
                 envelope = Envelope(MessageId(identity), OUTSIDE, host.id, *host.registry.encode(message))
-                host.mailbox.insert(place, (envelope, encode_envelope(envelope)))
+                host.mailbox.insert(position, (envelope, encode_envelope(envelope)))
 
         return begin
 

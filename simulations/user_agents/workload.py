@@ -1,4 +1,8 @@
-"""Users' agents as a workload of the simulator, and the `Cut` that their invariants check."""
+"""Adapts users' agents to the simulator's workload interface, and defines the `Cut` that their invariants check.
+
+A `ParticipantLife` is one process instance of a participant. The `GhostLog` is the simulator's ground truth: an
+independent record of every message sent and delivered.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +45,7 @@ if TYPE_CHECKING:
     from simulations.options import Options, Run
 
 ANY: Final = "any"
-"""Each seed draws a topology, or a durability."""
+"""Lets each seed pick the topology or the durability."""
 _SHOWN: Final = 160
 _AGENTS_SHOWN: Final = 12
 
@@ -50,8 +54,8 @@ class Cut(EpochView):
     """A committed epoch of a simulated cluster.
 
     Attributes:
-        losses: Members whose agents have lost their memory, and have begun anew.
-        put_aside: Reasons of all dead letters, stopped agents and turns that nobody settles so far, in order.
+        losses: Number of members whose agents lost their state and restarted empty.
+        put_aside: The reasons for all dead letters, stopped agents and unsettled turns so far, in order.
         seconds: Virtual time since the run began.
     """
 
@@ -75,29 +79,29 @@ class Cut(EpochView):
         self._outside = outside
 
     def delivered(self, sink: str) -> list[Any]:
-        """Payloads that a sink has taken so far, in order. `outputs` has those that were still waiting at the cut.
+        """Return the payloads delivered to a sink so far, in order. `outputs` has those still pending at the cut.
 
         Raises:
             ConfigError: `simulate` was not given this sink.
         """
         sinks = {} if self._outside is None else self._outside.sinks
         if sink not in sinks:
-            raise ConfigError("sinks", f"there is no sink {sink!r}: give simulate sinks=[{sink!r}]")
+            raise ConfigError("sinks", f"unknown sink {sink!r}: call simulate with sinks=[{sink!r}]")
         return sinks[sink].values
 
     def total(
         self, state: str | Callable[[str, dict[str, Any]], Any], message: Callable[[Any], Any] | None = None
     ) -> Any:  # noqa: ANN401 - what is summed
-        """As `EpochView.total`, but also accounts for messages to and from lives that have ended."""
-        found = super().total(state, message)
+        """Like `EpochView.total`, but also accounts for messages to and from terminated processes."""
+        total = super().total(state, message)
         if message is not None and self.losses:
             for sent, data in self._strangers():
                 for decoded in self._decoded([decode_envelope(data)]):
-                    found = found + message(decoded) if sent else found - message(decoded)
-        return found
+                    total = total + message(decoded) if sent else total - message(decoded)
+        return total
 
     def _strangers(self) -> Iterator[tuple[bool, bytes]]:
-        """Messages to or from lives that are no members: whether a member has sent it, and the encoded envelope."""
+        """Yield (sent by a member, encoded envelope) for messages exchanged with processes outside this epoch."""
         sessions = {member.session for member in self.manifest.members}
         for cut in cuts_of(self._ghost, self.manifest).values():
             for stream, count in cut.sent.items():
@@ -112,7 +116,7 @@ class UserPlan:
     """The arguments of `simulate`, checked once, and the findings of the current run."""
 
     hosts_kinds: ClassVar[bool] = False
-    """There are agents on demand."""
+    """Whether the plan has on-demand agents."""
 
     def __init__(
         self,
@@ -143,13 +147,13 @@ class UserPlan:
         self.sinks, self.answer, self.settle, self._reset = sinks, answer, settle, reset
         self.after_loss = after_loss
         if durability not in (ANY, "epoch", "turn"):
-            raise ConfigError("durability", f"there is no {durability!r}; there are any, epoch, turn")
+            raise ConfigError("durability", f"unknown value {durability!r}; choose from any, epoch, turn")
         self.durability = durability
         self.patience_ns = patience_ns
-        """Virtual time within which a turn must end in a healed world."""
+        """Virtual time within which a turn must finish once all faults have ended."""
         self._participants = participants
         if topology not in (ANY, *TOPOLOGIES):
-            raise ConfigError("topology", f"there is no {topology!r}; there are {', '.join((ANY, *TOPOLOGIES))}")
+            raise ConfigError("topology", f"unknown value {topology!r}; choose from {', '.join((ANY, *TOPOLOGIES))}")
         self.topology = topology
         self.groups = [[agent.id for agent in group] for group in self._grouped()]
         agents = [agent for group in self._grouped() for agent in group]
@@ -158,7 +162,7 @@ class UserPlan:
             raise ConfigError("make_agents", f"two agents have the same id: {', '.join(sorted(ids))}")
         self.registry = MessageRegistry.of_agents(agents, [*messages, *(type(message) for _, message in start)])
         self.start: dict[str, list[tuple[int, object]]] = {}
-        """Agent -> messages from outside, each with its number among all of them."""
+        """Agent -> its `start` messages, each with its index in the `start` argument."""
         self.messages_from_outside = len(start)
         for number, (agent, message) in enumerate(start):
             self.check_start(agent, ids)
@@ -168,63 +172,63 @@ class UserPlan:
         self.left_out: frozenset[int] = frozenset()
         """`start` messages that this run leaves out. Only looked up, never iterated."""
         self.handlers = Handlers()
-        """Counts of all runs."""
+        """Handler statistics, accumulated over all runs."""
         self._watching = ExitStack()
         self.outside: Outside
-        """Of the current run."""
+        """The sinks and simulated users of the current run."""
         self.put_aside: list[str] = []
         self.cuts = 0
 
     def check_start(self, agent: str, known: Sequence[str]) -> None:
         """Refuse a `start` message that no agent would get."""
         if agent not in known:
-            raise ConfigError("start", f"there is no agent {agent!r}; there are {', '.join(sorted(known))}")
+            raise ConfigError("start", f"unknown agent {agent!r}; choose from {', '.join(sorted(known))}")
 
     def _grouped(self) -> list[list[Agent]]:
-        made = [[item] if isinstance(item, Agent) else list(item) for item in self.make_agents()]
+        groups = [[item] if isinstance(item, Agent) else list(item) for item in self.make_agents()]
         if self._participants is not None:
             if self._participants < 1:
-                raise ConfigError("participants", "a cluster has at least one")
+                raise ConfigError("participants", "a cluster needs at least one participant")
             spread: list[list[Agent]] = [[] for _ in range(self._participants)]
-            for index, group in enumerate(made):
+            for index, group in enumerate(groups):
                 spread[index % self._participants] += group
-            made = spread
-        if not any(made) and not self.hosts_kinds:
-            raise ConfigError("make_agents", "a cluster has at least one agent, or hosts a kind")
-        while len(made) < 2:
-            made.append([])  # faults of channels need two ends, so there is a participant without agents
-        return made
+            groups = spread
+        if not any(groups) and not self.hosts_kinds:
+            raise ConfigError("make_agents", "a cluster needs at least one agent, or a kind in hosts=")
+        while len(groups) < 2:
+            groups.append([])  # faults of channels need two ends, so there is a participant without agents
+        return groups
 
     def agents(self, index: int) -> list[Agent]:
-        """Make fresh agents for a participant.
+        """Create fresh agents for a participant.
 
         Raises:
             ConfigError: They differ from the agents of earlier calls.
         """
         # If there are fewer participants than groups, the last one hosts the rest.
         hosted = slice(index, index + 1 if index + 1 < self.nodes else None)
-        made = [agent for group in self._grouped()[hosted] for agent in group]
+        agents = [agent for group in self._grouped()[hosted] for agent in group]
         expected = [agent for group in self.groups[hosted] for agent in group]
-        if [agent.id for agent in made] != expected:
-            raise ConfigError("make_agents", f"gave {made} where it gave {expected} before")
-        return made
+        if [agent.id for agent in agents] != expected:
+            raise ConfigError("make_agents", f"must always return the same agents: expected {expected}, got {agents}")
+        return agents
 
     def start_of(self, agent: str) -> list[tuple[int, object]]:
         """The messages that an agent finds in its mailbox when it begins, each with its number."""
-        return [each for each in self.start.get(agent, ()) if each[0] not in self.left_out]
+        return [numbered for numbered in self.start.get(agent, ()) if numbered[0] not in self.left_out]
 
     def workload(self, options: Options, targets: dict[str, tuple[str, ...]]) -> UserWorkload:
         """The workload of one run."""
         return UserWorkload(self, options, targets)
 
-    def begin_run(self, what: Run) -> None:
+    def begin_run(self, run: Run) -> None:
         """Forget the findings of the last run, and watch the turns until `end_run`."""
-        self.nodes = min(what.options.nodes, len(self.groups))
-        self.left_out = frozenset(what.user.left_out if what.user is not None else ())
+        self.nodes = min(run.options.nodes, len(self.groups))
+        self.left_out = frozenset(run.user.left_out if run.user is not None else ())
         self.put_aside = []
         self.cuts = 0
         self.outside = Outside(
-            what.options.seed,
+            run.options.seed,
             sinks=self.sinks,
             answer=self.answer,
             settle=self.settle,
@@ -235,11 +239,11 @@ class UserPlan:
         self._watching.enter_context(watched_turns(self.handlers, self.start_of))
 
     def end_run(self) -> None:
-        """Leave turns alone again."""
+        """Remove the patches that `begin_run` installed."""
         self._watching.close()
 
     def demand_complete(self) -> None:
-        """Raise `ConfigError` if the last run has lacked something that the test must give."""
+        """Raise `ConfigError` if the last run needed something that the test did not provide."""
 
 
 class UserWorkload(Workload):
@@ -258,11 +262,11 @@ class UserWorkload(Workload):
         """Why the test's `eventually` does not hold so far; None: it is not awaited."""
 
     def agents(self, participant: str) -> list[Agent]:
-        """Make fresh agents for one life."""
+        """Create fresh agents for a new process of this participant."""
         return self._plan.agents(int(participant.removeprefix("p")) - 1)
 
     def brings(self, agent: str) -> int:
-        """As `share`."""
+        """Return 0: the built-in conservation check does not apply to users' agents."""
         return 0
 
     def sinks(self, life: ParticipantLife) -> list[Sink]:
@@ -278,7 +282,7 @@ class UserWorkload(Workload):
             sink.fence.raise_fence(incarnation)
 
     def begin(self, life: ParticipantLife) -> None:
-        """Let people look at a new member, and let cuts decode the types that are only sent, too."""
+        """Start polling a new member for questions, and let cuts decode types that are sent but never handled."""
         assert life.driver is not None, "it is a member"
         life.driver.program.registry.sent = self._plan.registry.sent
         if not life.visited:
@@ -287,7 +291,7 @@ class UserWorkload(Workload):
             life.run(self._listen(life), name="listener")
 
     async def _listen(self, life: ParticipantLife) -> None:
-        """Note dead letters. The events also have those that no turn has caused, such as a message without a channel."""
+        """Record dead letters, including those that no turn caused, such as a message without a channel."""
         with suppress(SnapshotError):
             async for event in life.participant.events():
                 if isinstance(event, DeadLettered):
@@ -295,18 +299,18 @@ class UserWorkload(Workload):
                     life.note("DeadLetter", event.reason)
 
     def parked(self, life: ParticipantLife, turn: Parked) -> None:
-        """After a crash a user's step may be in doubt."""
+        """Pass a parked turn to the simulated operator. A crash can legitimately leave a user's step in doubt."""
         life.note("Parked", turn.reason)
         self._plan.outside.parked(life, turn)
 
     def put_aside(self, life: ParticipantLife, letter: DeadLettered | Stopped | DeadLetter) -> None:
-        """Note an agent that has stopped. Users' handlers may raise; their invariant judges the consequences."""
+        """Record a stopped agent. Users' handlers may raise; their invariant checks the consequences."""
         if isinstance(letter, Stopped):
             self._plan.put_aside.append(letter.reason)
             life.note("Stopped", letter.reason)
 
     def losses(self, cluster: SimulatedCluster, reader: EpochReader) -> int | None:
-        """See `Cut.losses`. None: the epoch lacks agents, and is not judged."""
+        """Count members that lost their state. Return None to skip an epoch that lacks some agents."""
         if self.options.recovery:
             return 0 if {*reader.agents()}.issuperset(agent for group in self._plan.groups for agent in group) else None
         members = reader.manifest.members
@@ -315,7 +319,7 @@ class UserWorkload(Workload):
         return sum(1 for member in members if cluster.ghost.lives[member.session].number > 1)
 
     def judge(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
-        """Check the invariants, and look whether that has come about which the test waits for.
+        """Check the invariants, and the `eventually` conditions if the run is waiting for them.
 
         Raises:
             Violation: An invariant does not hold.
@@ -339,34 +343,35 @@ class UserWorkload(Workload):
             seconds=cluster.world.now / SECOND,
             outside=plan.outside,
         )
-        judged = plan.after_loss or not losses
-        if judged and plan.invariants:
+        checkable = plan.after_loss or not losses
+        if checkable and plan.invariants:
             plan.cuts += 1
             if broken := first_broken(plan.invariants, cut, unnamed="the invariant"):
                 raise broken
         if self._awaited is not None:
-            self._awaited = first_broken(plan.eventually, cut, unnamed="eventually") if judged else None
+            self._awaited = first_broken(plan.eventually, cut, unnamed="eventually") if checkable else None
 
     def demand(self, cluster: SimulatedCluster) -> None:
-        """Check that no handler waits for ever, and that the test's `eventually` comes about.
+        """Check liveness: no handler hangs, and the test's `eventually` conditions become true.
 
         Raises:
-            LivenessViolation: One of them is not so.
+            LivenessViolation: Either check fails.
         """
         plan, world = self._plan, cluster.world
         self._demand_turns_end(cluster)
         if self.begins_with is not None and plan.invariants and commits_at_work(cluster):
-            demand_commits(cluster, 1)  # A moment is about its open turns, and those that end last are in no cut yet.
+            # The recorded epoch's open turns are what is being tested, and the last to finish are in no cut yet.
+            demand_commits(cluster, 1)
         if plan.eventually:
             self._awaited = Violation("eventually", "no epoch with all agents has committed")
             if not world.run(world.now + plan.patience_ns, until=lambda: self._awaited is None):
                 raise LivenessViolation(
                     self._awaited.invariant,
-                    f"still not so {plan.patience_ns / SECOND:.0f} s after the last fault: {self._awaited.text}"
+                    f"still false {plan.patience_ns / SECOND:.0f} s after the last fault: {self._awaited.text}"
                     + "".join(f"\n  {line}" for line in self._hindrances(cluster)),
                 )
         if plan.sinks:
-            # Agents may go on for ever, so this is no demand. It leaves events for the rest of the run.
+            # Let outputs drain. Agents may never go idle, so this is best effort, with half of the remaining events.
             enough = (world.steps + self.options.steps_max) // 2
             world.run(world.now + plan.patience_ns, until=lambda: world.steps >= enough or _at_rest(cluster))
 
@@ -384,33 +389,33 @@ class UserWorkload(Workload):
             raise LivenessViolation(stuck.invariant, text) from None
 
     def _hindrances(self, cluster: SimulatedCluster) -> list[str]:
-        """The likely reasons why agents do not get on."""
+        """List the likely reasons why agents make no progress."""
         lines = [*self._plan.handlers.only_failed().values()]
         lines += [f"put aside: {reason}" for reason in dict.fromkeys(self._plan.put_aside)]
         for life in cluster.lives.values():
             for asked in life.participant.questions():
-                lines.append(f"{asked.agent} asks {asked.question!r}; answer=... of simulate answers questions")
+                lines.append(f"{asked.agent} asks {asked.question!r}; pass answer=... to simulate to answer it")
         return lines[:_AGENTS_SHOWN]
 
     def share(self, participant: str) -> int:
-        """0: it is not known what users' agents conserve."""
+        """Return 0: the simulator does not know which quantity users' agents conserve."""
         return 0
 
     def held(self, fields: dict[str, Any]) -> int:
-        """As `share`."""
+        """Return 0; see `share`."""
         return 0
 
     def held_bytes(self, state: bytes) -> int:
-        """As `share`."""
+        """Return 0; see `share`."""
         return 0
 
     def carried(self, envelope: Envelope) -> int:
-        """As `share`."""
+        """Return 0; see `share`."""
         return 0
 
 
 def first_broken(conditions: Sequence[Callable[[Any], Any]], cut: EpochView, *, unnamed: str) -> Violation | None:
-    """Ask the test's functions about a cut. False or an exception is a violation; None is not."""
+    """Return the first violation of the conditions on a cut. False or an exception is a violation; None is not."""
     for condition in conditions:
         name = getattr(condition, "__name__", repr(condition))
         name = unnamed if name == "<lambda>" else name
@@ -433,6 +438,6 @@ def _at_rest(cluster: SimulatedCluster) -> bool:
 
 
 def _shown(cut: EpochView) -> str:
-    """Describe the cut for people: each agent's state and all messages, shortened."""
+    """Format the agents' states and the messages of a cut, truncated, for a failure message."""
     lines = [f"\n  {agent}: {str(cut.state(agent))[:_SHOWN]}" for agent in cut.agents()[:_AGENTS_SHOWN]]
     return "".join(lines) + f"\n  messages: {str(cut.messages())[:_SHOWN]}"

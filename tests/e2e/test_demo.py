@@ -166,7 +166,7 @@ def test_a_script_runs_on_real_processes_and_every_cut_holds_the_files_tokens(ca
         ("", "tick\n", "is empty"),
         ("x\n", "tick\n", "not a whole number"),
         ("2\nN1 1\n", "tick\n", "promises 2 servers"),
-        ("2\nN1 1\nn1 2\n", "tick\n", "stands there twice"),
+        ("2\nN1 1\nn1 2\n", "tick\n", "is listed twice"),
         ("2\nN1 1\n../N2 2\n", "tick\n", "not allowed"),
         ("2\nN1 1\nN2 2\nN1 N3\n", "tick\n", "no server n3"),
         ("2\nN1 1\nN2 2\nN1 N2\n", "send N2 N1 1\n", "no channel n2 -> n1"),

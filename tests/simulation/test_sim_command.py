@@ -82,7 +82,7 @@ def test_the_help_of_each_command_says_its_exit_codes(cli, name):
     text = " ".join(out.split())
     expected = {"explain": EPILOG_WORK, "shrink": EPILOG_WORK, "mutants": EPILOG_MUTANTS}
     assert expected.get(name, EPILOG) in text
-    assert "70 the simulator" in text
+    assert "70 exception in the simulator" in text
 
 
 def test_the_help_of_all_names_each_command_and_the_exit_codes(cli):
@@ -222,7 +222,7 @@ def test_a_folder_or_an_endless_file_is_wrong_usage(cli, tmp_path):
         (["--seed", "1", "--seconds", "1e9"], "range"),
         (["--seed", "1", "--steps", 10**20], "steps_max is 100000000000000000000; it has to be"),
         (["--seed", "1", "--mutant", "dragon"], "there is no 'dragon'"),
-        (["--seed", "1", "--faults", "fire"], "there is no kind 'fire'"),
+        (["--seed", "1", "--faults", "fire"], "unknown kind 'fire'"),
         (["--seed", "1", "--workload", "casino"], "'casino' is not one of"),
         ([], "Missing option '--seed'"),
     ],
@@ -278,7 +278,7 @@ def test_a_file_of_users_agents_whose_test_is_nowhere_is_not_found(cli, tmp_path
     for name in ("replay", "shrink", "explain"):
         code, _, err = cli(name, path)
         assert code == 3, name
-        assert "is of the test tests/test_nowhere_at_all.py::test_it, which is not there" in err
+        assert "belongs to the test tests/test_nowhere_at_all.py::test_it, which was not found" in err
 
 
 @pytest.mark.parametrize(
@@ -292,7 +292,7 @@ def test_a_file_cannot_name_anything_but_a_test_as_its_test(cli, tmp_path, test)
     path.write_bytes(encode_run(what))
     code, _, err = cli("replay", path)
     assert code == 3
-    assert "which is not there" in err
+    assert "which was not found" in err
 
 
 def test_a_file_of_a_script_says_how_to_run_it(cli, tmp_path):

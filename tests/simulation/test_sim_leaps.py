@@ -59,7 +59,7 @@ def test_what_came_in_no_future_is_said_and_so_is_a_stand_in_that_only_later_tim
     code, said = futures("--seeds 2..2 --faults none", "paid_in_time")
     assert code == 0, said
     assert "later timers are not tried, because these steps have no recorded result and no stand-in: file_away" in said
-    never = [line.partition(": ")[2] for line in said.splitlines() if "came in no future" in line]
+    never = [line.partition(": ")[2] for line in said.splitlines() if "this never occurred" in line]
     assert never == ["the timer Archive of budget", "the timer Expire of budget"]
 
 
@@ -75,4 +75,4 @@ def test_a_missing_answer_is_named_and_no_test_is_written(futures, monkeypatch):
 @pytest.mark.timeout(600)
 def test_leaps_break_no_promise_under_failures_and_leave_nothing_out(futures):
     code, said = futures("--seeds 0..39", message=app.Pay(7200.0))
-    assert (code, "in no future" in said) == (0, False), said
+    assert (code, "never occurred" in said) == (0, False), said

@@ -68,11 +68,11 @@ def test_what_is_lacking_is_named(moment):
     calm = {"begin": moment, "seeds": [2], "faults": []}
     with pytest.raises(ConfigError, match=r"no stand-in: charge \(of buyer/main\)\."):
         simulate(shop.agents, **calm)
-    with pytest.raises(ConfigError, match=r"give sinks=\['receipts'\]"):
+    with pytest.raises(ConfigError, match=r"pass sinks=\['receipts'\]"):
         simulate(shop.agents, stand_ins=shop.stand_ins, **calm)
     with pytest.raises(RecoveryError, match="seller/main: nobody here declares it"):
         simulate([Buyer, Diary], **calm)
-    with pytest.raises(ConfigError, match="for begin="):
+    with pytest.raises(ConfigError, match="requires begin="):
         simulate(lambda: [Seller("main")], stand_ins={})
     with pytest.raises(ConfigError, match="no file or folder"):
         Moment("nowhere")

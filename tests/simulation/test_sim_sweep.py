@@ -275,8 +275,8 @@ def test_a_rare_state_that_was_not_reached_fails_the_sweep_only_on_demand(sweep)
 @pytest.mark.parametrize(
     ("arguments", "sentence"),
     [
-        (["--stop-at", "1", "--keep-going"], "exclude each other"),
-        (["--jobs", "2", "--dask", "tcp://127.0.0.1:1"], "--jobs are this machine's"),
+        (["--stop-at", "1", "--keep-going"], "mutually exclusive"),
+        (["--jobs", "2", "--dask", "tcp://127.0.0.1:1"], "--jobs cannot be combined with --dask"),
         (["--mutant", "dragon"], "there is no mutant 'dragon'; there are "),
         (["--jobs", "0"], "range"),
         (["--seeds", "9..1"], "is not A..B"),

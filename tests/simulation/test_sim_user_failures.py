@@ -229,14 +229,14 @@ def test_a_test_that_has_changed_or_gone_is_said_by_name(failed, tmp_path):
         place.write_text(TESTS.replace("test_it_is_conserved", "test_of_another_name"))
         again = shell(command_of("replay", ran.stdout))
         assert again.returncode == 3
-        assert "does not come to its simulate number 2" in again.stderr
+        assert "did not reach simulate() call number 2" in again.stderr
         assert "not found" in again.stderr
         place.write_text(
             TESTS.replace('faults=["crash", "pause"]', 'faults=["pause"]').replace("run(faults=[], seeds=[1])", "pass")
         )
         again = shell(command_of("replay", ran.stdout))
         assert again.returncode == 3
-        assert "passes without its simulate number 2" in again.stderr
+        assert "passed without making simulate() call number 2" in again.stderr
     finally:
         place.write_text(TESTS)
 
@@ -330,7 +330,7 @@ def test_what_is_not_the_same_twice_is_kept_but_not_made_smaller(monkeypatch, tm
             faults=[],
         )
     assert "NOT REPRODUCIBLE" in str(caught.value)
-    assert "not made smaller: it is not reproducible" in str(caught.value)
+    assert "cannot shrink the failure: it is not reproducible" in str(caught.value)
     assert len(list(tmp_path.glob("*.json"))) == 1
 
 
@@ -340,7 +340,7 @@ def test_a_folder_that_cannot_be_written_takes_nothing_from_the_message(monkeypa
     monkeypatch.setenv("SIM_DIR", str(blocked / "folder"))
     said = message_of(invariant=lambda cut: False, seeds=[1], faults=[])
     assert "the invariant is broken (safety)" in said
-    assert "not kept: " in said
+    assert "cannot save the replay file: " in said
     assert "cleancut simulate" not in said
     assert "SIM_SEED=1 pytest " in said
 
@@ -375,7 +375,7 @@ def test_a_file_of_another_world_is_refused(monkeypatch, tmp_path):
     stored.user = None
     stored.options.workload = "bank"
     file.write_bytes(encode_run(stored))
-    with pytest.raises(ConfigError, match="no run of users' agents: cleancut simulate replay"):
+    with pytest.raises(ConfigError, match="a run of a built-in workload; use: cleancut simulate replay"):
         simulate(counters)
 
 
@@ -426,5 +426,5 @@ def test_each_seed_has_its_share_of_the_points_also_when_it_runs_alone(monkeypat
 
 
 def test_a_point_that_there_is_not_is_refused():
-    with pytest.raises(ConfigError, match="there is no point 'tea'; there are "):
+    with pytest.raises(ConfigError, match="unknown point 'tea'; choose from "):
         simulate(counters, crash_points=["tea"])

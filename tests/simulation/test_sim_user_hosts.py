@@ -95,9 +95,9 @@ def test_a_handler_that_waits_for_ever_is_named():
 @pytest.mark.parametrize(
     ("wrong", "words"),
     [
-        ({"start": [("custmer/ann", Coins(1))]}, r"there are customer/\*"),
-        ({"topology": "ring"}, "all send to all"),
-        ({"faults": ["leave"]}, "have no leave"),
+        ({"start": [("custmer/ann", Coins(1))]}, r"choose from customer/\*"),
+        ({"topology": "ring"}, "requires a full mesh"),
+        ({"faults": ["leave"]}, "do not support leave"),
         ({"idle_after": 0}, "idle_after"),
     ],
 )

@@ -186,7 +186,7 @@ def test_a_question_that_the_function_leaves_open_expires_and_is_no_wait_for_eve
     ("answer", "words"),
     [
         (None, r"(?s)waiting for ever.*planner/main asks 'Window\?'; answer=\.\.\."),
-        (lambda asked: "yes", r"answer is broken .*what it gave for 'Window\?' is refused"),
+        (lambda asked: "yes", r"answer is broken .*the value returned for 'Window\?' is refused"),
         (lambda asked: 1 // 0, r"answer is broken .*it raised ZeroDivisionError"),
     ],
 )
@@ -210,9 +210,9 @@ def test_a_handler_that_only_ever_fails_is_warned_of_and_one_that_succeeds_once_
 @pytest.mark.parametrize(
     ("wrong", "words"),
     [
-        ({"durability": "trun"}, "there is no 'trun'"),
-        ({"durability": "turn", "after_loss": True}, "agents begin anew"),
-        ({"durability": "epoch", "faults": ["local-lost"]}, "have no local-lost"),
+        ({"durability": "trun"}, "unknown value 'trun'"),
+        ({"durability": "turn", "after_loss": True}, "agents lose their state"),
+        ({"durability": "epoch", "faults": ["local-lost"]}, "do not support local-lost"),
         ({"answer": asyncio.sleep}, "without async"),
     ],
 )

@@ -274,7 +274,7 @@ def test_an_invariant_that_sees_no_cut_has_proved_nothing():
 
     said = next(filter(None, map(alone, range(60))))
     assert said.startswith("the invariant saw no cut in 1 seeds: ")
-    assert "none with all agents in their first life" in said
+    assert "none with all agents present and no state lost" in said
 
 
 def test_messages_that_were_put_aside_are_shown_to_the_invariant():
@@ -291,8 +291,8 @@ def test_messages_that_were_put_aside_are_shown_to_the_invariant():
 @pytest.mark.parametrize(
     ("options", "sentence"),
     [
-        ({"start": [("bank/x", Go())]}, "there is no agent 'bank/x'"),
-        ({"faults": ["fire"]}, "there is no kind 'fire'"),
+        ({"start": [("bank/x", Go())]}, "unknown agent 'bank/x'"),
+        ({"faults": ["fire"]}, "unknown kind 'fire'"),
         ({"participants": 0}, "at least one"),
     ],
 )

@@ -118,7 +118,7 @@ def test_users_agents_run_on_any_topology_and_what_has_no_channel_is_put_aside(t
 def test_a_topology_is_drawn_for_each_seed_if_asked_for_and_one_that_is_not_there_is_refused():
     found = simulate(peers, faults=[], seeds=range(6), topology="any")
     assert found.statistics()["seeds"] == 6
-    with pytest.raises(ConfigError, match="there is no 'circle'; there are any, mesh"):
+    with pytest.raises(ConfigError, match="unknown value 'circle'; choose from any, mesh"):
         simulate(peers, topology="circle")
 
 

@@ -137,7 +137,7 @@ def test_epochs_that_tell_nothing_are_refused(cli, store, epoch, code, words):
         ("--participants 1", "--participants"),
         ("--state much", "--state"),
         ("--turn 2s", "less than 1000ms"),
-        ("--from 3 --workload ring", "its epochs tell both"),
+        ("--from 3 --workload ring", "its epochs determine both"),
         ("--from 3", "no store is named"),
         ("--html nowhere/a.html", "no folder"),
         ("--mutant none", "orphan-taken"),

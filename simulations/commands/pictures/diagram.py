@@ -1,8 +1,7 @@
 """Draws a space-time diagram in SVG, with the standard library alone.
 
-Participants are horizontal lines, time goes to the right, messages are arrows. A `Scene` says what to show; this module knows
-nothing of runs. All names and sentences are escaped, because they may come from a hostile source. The same scene gives the
-same bytes.
+Participants are horizontal lines (lanes), time runs to the right, and messages are arrows. A `Scene` describes what to
+show; this module knows nothing about runs. All text is escaped, because it may be untrusted. Output is deterministic.
 """
 
 from __future__ import annotations
@@ -34,7 +33,7 @@ LANE: Final = 74
 """Distance between two participants' lines."""
 FAULT_ROWS_MAX: Final = 4
 MARKERS_MANY: Final = 48
-"""With more arrows than this they are drawn thin, so that they do not hide what lies beneath."""
+"""With more marker arrows than this, they are drawn thin so that they do not hide other arrows."""
 _FAULT_ROW: Final = 15
 _LETTER: Final = 6.2
 """Typical width of a letter in labels; only for keeping them apart."""
@@ -43,7 +42,7 @@ _NOT_XML: Final = re.compile("[^\t\n\r\u0020-\ud7ff\ue000-\ufffd\U00010000-\U001
 
 @dataclass(slots=True, kw_only=True)
 class Arrow:
-    """An arrow: a message, marker or order from one line to another."""
+    """A message, marker or coordinator command, sent at time `put` from one lane to another."""
 
     source: str
     target: str
@@ -51,7 +50,8 @@ class Arrow:
     arrived: int | None
     """None: it never arrived."""
     role: str
-    """``message``, ``flight`` (recorded as in flight), ``orphan``, ``marker``, ``other`` (marker of another epoch), ``order``."""
+    """``message``, ``flight`` (recorded as in flight), ``orphan`` (received before the cut but sent after it),
+    ``marker``, ``other`` (marker of another epoch), or ``order`` (the command to start the epoch)."""
     title: str
 
 
@@ -145,7 +145,10 @@ class _Picture:
             f"<desc>{text(' '.join(scene.caption))}</desc>",
             STYLE,
             DEFINITIONS,
-            f'<clipPath id="plot"><rect x="{LEFT}" y="0" width="{WIDTH - LEFT - RIGHT}" height="{self.axis_y}"/></clipPath>',
+            (
+                f'<clipPath id="plot"><rect x="{LEFT}" y="0" '
+                f'width="{WIDTH - LEFT - RIGHT}" height="{self.axis_y}"/></clipPath>'
+            ),
             f'<rect class="page" width="{WIDTH}" height="{self.height}"/>',
             f'<text class="head" x="20" y="34">{text(scene.title)}</text>',
         ]
@@ -171,13 +174,18 @@ class _Picture:
         parts.append("</svg>")
         return "\n".join(parts) + "\n"
 
-    # --- what lies behind ---------------------------------------------------------------------------------------------
+    # --- background ---------------------------------------------------------------------------------------------------
 
     def _axis(self) -> Iterable[str]:
         scene = self.scene
         y = self.axis_y
         step = _tick(scene.end - scene.begin)
-        digits = 0 if step >= 1_000_000 else 1 if step >= 100_000 else 3
+        if step >= 1_000_000:
+            digits = 0
+        elif step >= 100_000:
+            digits = 1
+        else:
+            digits = 3
         yield f'<path class="axis" d="M{LEFT} {y}H{WIDTH - RIGHT}"/>'
         at = -(-scene.begin // step) * step
         while at <= scene.end:
@@ -221,12 +229,12 @@ class _Picture:
     def _with_gaps(self) -> list[str]:
         """Participants that did not run all the time."""
         scene = self.scene
-        whole = {
+        always_alive = {
             span.who
             for span in scene.spans
             if span.kind == "alive" and span.begin <= scene.begin and span.end >= scene.end
         }
-        return [name for name in scene.participants if name not in whole]
+        return [name for name in scene.participants if name not in always_alive]
 
     def _fault_row(self) -> Iterable[str]:
         for span, row in self.faults:
@@ -273,7 +281,7 @@ class _Picture:
         yield f'<text class="cutname" x="{first_x + 8:.1f}" y="{first_y - 22:.0f}">after it</text>'
 
     def _bundles(self) -> Iterable[str]:
-        """Write how many emphasised arrows there are where they cover each other."""
+        """Label overlapping in-flight or orphan arrows with their count."""
         counts: dict[tuple[str, str, int, int], int] = {}
         for arrow in self.scene.arrows:
             if arrow.role in {"flight", "orphan"} and arrow.arrived is not None:
@@ -306,6 +314,7 @@ class _Picture:
         scene = self.scene
         y = self.lanes[COORDINATORS]
         yield f'<path class="lane" d="M{LEFT} {y}H{WIDTH - RIGHT}"/>'
+        # Vertical offset of a label row -> the first unoccupied x position in that row.
         free = {-13: LEFT - 6.0, 22: LEFT - 6.0, -27: LEFT - 6.0, 36: LEFT - 6.0}
         marks = sorted((mark for mark in scene.marks if mark.who == COORDINATORS), key=lambda mark: mark.at)
         later = []
@@ -327,10 +336,10 @@ class _Picture:
         if scene.broken_at is not None and scene.broken_at > scene.end:
             later.append(f"found broken {(scene.broken_at - scene.end) / 1e6:,.0f} ms later")
         if later:
-            words = ", ".join(later[:3]) + (f" and {len(later) - 3} more" if len(later) > 3 else "") + " \u2192"
-            begin = WIDTH - RIGHT - len(words) * _LETTER
+            label = ", ".join(later[:3]) + (f" and {len(later) - 3} more" if len(later) > 3 else "") + " \u2192"
+            begin = WIDTH - RIGHT - len(label) * _LETTER
             level = next((level for level, taken in free.items() if taken <= begin), 36)
-            yield f'<text class="small end" x="{WIDTH - RIGHT}" y="{y + level}">{text(words)}</text>'
+            yield f'<text class="small end" x="{WIDTH - RIGHT}" y="{y + level}">{text(label)}</text>'
         if scene.broken_at is not None and scene.begin <= scene.broken_at <= scene.end:
             x = self.x(scene.broken_at)
             yield f'<path class="broken" d="M{x:.1f} {y - 20}V{self.axis_y}"><title>here it was found</title></path>'
@@ -354,18 +363,18 @@ class _Picture:
         if self._with_gaps():
             roles.add("down")
         column = row = 0
-        for key, drawing, words in LEGEND:
+        for key, drawing, label in LEGEND:
             if key not in roles and key not in kinds:
                 continue
             x, y = 20 + column * 290, self.legend_y + row * 24
-            yield f'<g transform="translate({x} {y})">{drawing}<text x="44" y="4">{text(words)}</text></g>'
+            yield f'<g transform="translate({x} {y})">{drawing}<text x="44" y="4">{text(label)}</text></g>'
             row += 1
             if row == 3:
                 column, row = column + 1, 0
 
 
 def _stack(scene: Scene, picture: _Picture) -> tuple[list[tuple[Span, int]], int]:
-    """Put faults into rows so that their names do not overlap. Also returns how many found no room."""
+    """Arrange faults in rows so that their labels do not overlap. Also return how many did not fit."""
     free: list[float] = []
     placed: list[tuple[Span, int]] = []
     left_out = 0
@@ -384,7 +393,7 @@ def _stack(scene: Scene, picture: _Picture) -> tuple[list[tuple[Span, int]], int
 
 
 def _tick(length: int) -> int:
-    """Nanoseconds between two numbers on the axis: 1, 2 or 5 times a power of ten, for some eight numbers."""
+    """Return the axis tick interval in ns: 1, 2 or 5 times a power of ten, giving about eight ticks."""
     step = 1000
     while True:
         for factor in (1, 2, 5):

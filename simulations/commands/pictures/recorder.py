@@ -1,7 +1,7 @@
 """Records when everything happened in a run, for its picture (`simulations.commands.explain`).
 
-The ghost log knows what was sent and delivered, and where each cut lies. The recorder is a trace that adds the instants. It does
-not influence the run: with and without a recorder a run has the same digest.
+The simulator's ground truth (``cluster.ghost``) knows what was sent and delivered, and where each cut falls. The
+recorder is a trace that adds timestamps. It does not affect the run, whose digest is the same with or without it.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ ENDED: Final = ("committed", "aborted")
 
 @dataclass(slots=True)
 class Times:
-    """Instants of one stream's messages, by number from 0."""
+    """Send and delivery times of one stream's messages, indexed from 0."""
 
     put: list[int] = field(default_factory=list)
     delivered: list[int] = field(default_factory=list)
@@ -29,7 +29,7 @@ class Times:
 
 @dataclass(slots=True, kw_only=True)
 class MarkerSeen:
-    """One marker."""
+    """A marker, with the times at which it was sent (`put`) and arrived."""
 
     epoch: int
     source: str
@@ -50,7 +50,7 @@ class EpochSeen:
 
     @property
     def state(self) -> str:
-        """Instant of the last change."""
+        """The epoch's latest state."""
         return list(self.at)[-1]
 
 
@@ -67,18 +67,18 @@ class Recorder(Trace):
         self.cuts: dict[int, dict[str, GhostCut]] = {}
         """Epoch -> participant -> its cut."""
         self.orders: dict[tuple[int, str], int] = {}
-        """Epoch, participant -> when the start order arrived."""
+        """(epoch, participant) -> when the command to start the epoch arrived."""
         self.stored: dict[tuple[int, str], int] = {}
         """Epoch, participant -> when its local snapshot was durable."""
         self.lives: dict[str, list[tuple[int, str, str]]] = {}
-        """Participant or coordinator -> (instant, ``Started`` | ``Crashed`` | ``Ended``, in words)."""
+        """Participant or coordinator -> (time, ``Started`` | ``Crashed`` | ``Ended``, description)."""
         self.faults: list[tuple[int, Fault]] = []
         """Faults in the order in which they began, without those that had no effect."""
         self.leaders: list[tuple[int, str]] = []
         self._awaited: dict[str, dict[int, list[str]]] = {}
         """Participant -> epoch that it records -> sources whose marker has not arrived yet."""
         self._deferred: dict[tuple[int, int, int], MarkerSeen] = {}
-        """Markers that have not left. They are not drawn if the leader's word closes their channel first."""
+        """Markers not sent yet. They are not drawn if a message from the leader ends their channel's recording."""
         self._applied = 0
 
     def attach(self, cluster: SimulatedCluster) -> None:
@@ -112,7 +112,7 @@ class Recorder(Trace):
             self._epochs(now)
 
     def moved(self, kind: str, stream: Stream, count: int) -> None:
-        """Note that messages were put onto a stream, or delivered from it, at this instant."""
+        """Record that messages were just sent on a stream, or delivered from it."""
         times = self.times.get(stream)
         if times is None:
             times = self.times[stream] = Times()
@@ -122,37 +122,37 @@ class Recorder(Trace):
             times.delivered += [self.cluster.lives[stream.target].now] * count
 
     def _cut(self, now: int, who: str, epoch: int) -> None:
-        life = self.cluster.lives[who]
+        process = self.cluster.lives[who]
         ghost = self.cluster.ghost
-        session = life.ghost.session
+        session = process.ghost.session
         self.cuts.setdefault(epoch, {})[who] = ghost.cuts[session, epoch]
-        for stream in life.ghost.outgoing.values():
+        for stream in process.ghost.outgoing.values():
             key = (epoch, stream.source_session, stream.target_session)
             self._deferred[key] = MarkerSeen(epoch=epoch, source=who, target=stream.target, put=now)
-        self._awaited.setdefault(who, {})[epoch] = list(life.ghost.incoming)
+        self._awaited.setdefault(who, {})[epoch] = list(process.ghost.incoming)
 
     def _deferred_left(self, now: int, who: str) -> None:
-        life = self.cluster.lives.get(who) if self._deferred else None
-        for key, marker in [each for each in self._deferred.items() if each[1].source == who]:
-            if life is None or not life.alive or marker.epoch not in life.machine.open_epochs:
+        process = self.cluster.lives.get(who) if self._deferred else None
+        for key, marker in [item for item in self._deferred.items() if item[1].source == who]:
+            if process is None or not process.alive or marker.epoch not in process.machine.open_epochs:
                 del self._deferred[key]
-            elif (who, marker.target) not in life.machine.deferred_markers:
+            elif (who, marker.target) not in process.machine.deferred_markers:
                 marker.put = now
                 self.markers[key] = self._deferred.pop(key)
 
     def _markers(self, now: int, who: str) -> None:
-        """Find out which markers have arrived, from those for which the participant still waits."""
-        life = self.cluster.lives[who]
-        recording = {int(progress.epoch): progress.open_channels for progress in life.machine.still_recording()}
-        kept = {int(epoch) for epoch in life.machine.open_epochs}
+        """Infer which markers have arrived from the channels that the participant is still recording."""
+        process = self.cluster.lives[who]
+        recording = {int(progress.epoch): progress.open_channels for progress in process.machine.still_recording()}
+        open_epochs = {int(epoch) for epoch in process.machine.open_epochs}
         waiting = self._awaited[who]
         for epoch in list(waiting):
-            if epoch not in kept:
+            if epoch not in open_epochs:
                 del waiting[epoch]  # it was dropped, or it has ended
                 continue
             open_channels = recording.get(epoch, ())
             for source in waiting[epoch]:
-                stream = life.ghost.incoming.get(source)
+                stream = process.ghost.incoming.get(source)
                 if source in open_channels or stream is None:
                     continue
                 key = (epoch, stream.source_session, stream.target_session)
@@ -180,25 +180,25 @@ class Recorder(Trace):
                 seen.why = self._why(number)
 
     def _why(self, number: int) -> str:
-        for life in self.cluster.log.lives.values():
-            record = life.ledger.epochs.get(number)
+        for coordinator in self.cluster.log.lives.values():
+            record = coordinator.ledger.epochs.get(number)
             if record is not None and record.abort is not None:
                 return f"{record.abort.phase}: {record.abort.cause}"
         return ""
 
     def _fault(self, now: int, fault: Any) -> None:  # noqa: ANN401 - a note's detail
-        """Note that a fault is about to begin."""
+        """Record a fault that is about to start."""
         if not isinstance(fault, Fault):
             return
         if fault.kind == "pause":
-            life = self.cluster.lives.get(fault.who)
-            if life is None or not life.alive or life.asleep is not None:
+            process = self.cluster.lives.get(fault.who)
+            if process is None or not process.alive or process.asleep is not None:
                 return
         self.faults.append((now, fault))
 
 
 class _StampedHistory(list[Any]):
-    """A history of the ghost log that passes each entry to a recorder."""
+    """A ground-truth event list that forwards each entry to a recorder."""
 
     def __init__(self, recorder: Recorder) -> None:
         super().__init__()

@@ -1,4 +1,8 @@
-"""Chooses which part of a recorded run a picture shows: the epoch, the window around its cut, and the messages in it."""
+"""Selects what the diagram of a recorded run shows: the epoch, the time window around its cut, and the messages.
+
+A `Stream` is one channel between two process instances. A `GhostCut` is the simulator's ground truth about a
+participant's cut, including how many messages it had sent and received on each stream.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +21,7 @@ if TYPE_CHECKING:
     from simulations.run import Outcome
 
 ARROWS_MAX: Final = 400
-"""Most arrows of a picture: with more it is unreadable, and each takes 250 bytes."""
+"""Maximum arrows per diagram. More are unreadable, and each takes 250 bytes."""
 BEFORE_END_NS: Final = 200 * MS
 """Time that is shown before a violation that names no epoch."""
 _SHOWN_OTHERWISE: Final = ("crash", "crash-at", "crash-coordinator", "crash-leader", "crash-coordinators", "pause")
@@ -26,7 +30,7 @@ _RANKS: Final = {"orphan": 0, "flight": 1, "marker": 2, "order": 3, "message": 4
 
 
 class NothingToShow(Exception):
-    """The run has no such epoch or window. The text says what it has."""
+    """The run has no such epoch, or the time window is empty."""
 
 
 def scene_of(
@@ -37,8 +41,9 @@ def scene_of(
     Args:
         recorder: The recorder of the run.
         outcome: The outcome of the run.
-        epoch: The epoch whose cut is shown. None: that of the violation, else the last committed one, if possible with messages in flight.
-        begin: Begin of the window, ns; None: some time before the cut.
+        epoch: The epoch whose cut is shown. None: the epoch of the violation, else the last committed one, preferring
+            one with messages in flight.
+        begin: Start of the window, ns; None: some time before the cut.
         end: End of the window, ns; None: some time after the cut.
 
     Raises:
@@ -63,14 +68,14 @@ class _Choice:
         if self.begin >= self.end:
             raise NothingToShow(f"the window from {self.begin / 1e6:.3f} to {self.end / 1e6:.3f} ms is empty")
 
-    # --- which epoch, and which part of time --------------------------------------------------------------------------
+    # --- epoch and time window ----------------------------------------------------------------------------------------
 
     def _choose(self, wanted: int | None) -> EpochSeen | None:
         epochs = self.recorder.epochs
         if wanted is not None:
             if wanted not in epochs:
-                have = f"it has {min(epochs)} to {max(epochs)}" if epochs else "it has none"
-                raise NothingToShow(f"there is no epoch {wanted} in this run; {have}")
+                available = f"it has {min(epochs)} to {max(epochs)}" if epochs else "it has none"
+                raise NothingToShow(f"there is no epoch {wanted} in this run; {available}")
             return epochs[wanted]
         named = re.search(r"epoch (\d+)", self.outcome.text)
         if named is not None and int(named[1]) in epochs:
@@ -132,7 +137,8 @@ class _Choice:
         notes = []
         if left_out:
             notes.append(
-                f"{len(left_out)} of {len(arrows)} arrows in this window are left out, those farthest from the cut first; "
+                f"{len(left_out)} of {len(arrows)} arrows in this window are left out, "
+                "those farthest from the cut first; "
                 "--from and --to choose a smaller window."
             )
         arrows = arrows[:ARROWS_MAX]
@@ -162,18 +168,19 @@ class _Choice:
                 flights += max(0, sent - received)
                 orphans += max(0, received - sent)
             lines.append(
-                f"{len(self.cuts)} participants recorded themselves, each at a moment of its own (dots): the line through them is "
-                "the cut. A marker follows on each channel,"
+                f"{len(self.cuts)} participants recorded themselves, each at a moment of its own (dots): "
+                "the line through them is the cut. A marker follows on each channel,"
             )
             many = "1 message crosses" if flights == 1 else f"{flights or 'No'} messages cross"
             lines.append(
-                f"so that its receiver knows what was sent before. {many} the cut from left to right: sent before, delivered "
-                "after, thus recorded with it."
+                f"so that its receiver knows what was sent before. {many} the cut from left to right: "
+                "sent before, delivered after, thus recorded with it."
             )
             lines.append(
                 "No message crosses it from right to left: what the cut holds as received, it also holds as sent."
                 if not orphans
-                else f"{orphans} cross it from right to left: received before the cut, sent after it. This cut is inconsistent."
+                else f"{orphans} cross it from right to left: received before the cut, sent after it. "
+                "This cut is inconsistent."
             )
         if self.epoch is not None and self.epoch.why:
             lines.append(_short(f"Aborted: {self.epoch.why}"))
@@ -182,7 +189,7 @@ class _Choice:
     # --- arrows -------------------------------------------------------------------------------------------------------
 
     def _messages(self) -> list[Arrow]:
-        found: list[Arrow] = []
+        arrows: list[Arrow] = []
         for stream, times in self.recorder.times.items():
             sent, received = _positions(self.cuts, stream)
             for number, put in enumerate(times.put):
@@ -195,7 +202,7 @@ class _Choice:
                 # A message that never arrives is drawn to a point behind the cut.
                 if not self._visible(put, self.end if arrived is None and role == "flight" else arrived):
                     continue
-                found.append(
+                arrows.append(
                     Arrow(
                         source=stream.source,
                         target=stream.target,
@@ -205,7 +212,7 @@ class _Choice:
                         title=_message_title(stream, number, put, arrived, role),
                     )
                 )
-        return found
+        return arrows
 
     def _markers(self) -> list[Arrow]:
         chosen = self.epoch.number if self.epoch is not None else 0
@@ -252,13 +259,13 @@ class _Choice:
             for who, cut in cuts.items():
                 if number != chosen and not self.begin <= cut.at <= self.end:
                     continue
-                by = sorted(
+                marker_sources = sorted(
                     marker.source
                     for marker in self.recorder.markers.values()
                     if (marker.epoch, marker.target, marker.arrived) == (number, who, cut.at)
                 )
-                cause = f"on the marker of {by[0]}" if by else "on the coordinator's order"
-                mailboxes = sum(len(each) for each in cut.mailboxes.values())
+                cause = f"on the marker of {marker_sources[0]}" if marker_sources else "on the coordinator's order"
+                mailboxes = sum(len(mailbox) for mailbox in cut.mailboxes.values())
                 title = (
                     f"{who} records itself for epoch {number}, {cause}\n{_ms(cut.at)}, session {cut.session}, "
                     f"{len(cut.states)} agents, {mailboxes} messages in mailboxes"
@@ -274,15 +281,15 @@ class _Choice:
         marks: list[Mark] = []
         participants = self.recorder.cluster.participants
         for who, events in self.recorder.lives.items():
-            for at, what, words in events:
+            for at, event, detail in events:
                 if not self.begin <= at <= self.end:
                     continue
                 lane = who if who in participants else COORDINATORS
-                if what == "Started" and lane == COORDINATORS:
+                if event == "Started" and lane == COORDINATORS:
                     continue
-                kind = "crash" if what == "Crashed" else "tick"
-                title = f"{who} {what.lower()}: {words}\n{_ms(at)}"
-                marks.append(Mark(who=lane, at=at, kind=kind, title=title, label=f"{who} {what.lower()}"))
+                kind = "crash" if event == "Crashed" else "tick"
+                title = f"{who} {event.lower()}: {detail}\n{_ms(at)}"
+                marks.append(Mark(who=lane, at=at, kind=kind, title=title, label=f"{who} {event.lower()}"))
         return marks
 
     def _log_marks(self) -> list[Mark]:
@@ -302,14 +309,14 @@ class _Choice:
         ]
         return marks
 
-    # --- stretches ----------------------------------------------------------------------------------------------------
+    # --- time spans ---------------------------------------------------------------------------------------------------
 
     def _alive(self) -> list[Span]:
         spans: list[Span] = []
         for who in self.recorder.cluster.participants:
             since: int | None = None
-            for at, what, _ in self.recorder.lives.get(who, []):
-                if what == "Started":
+            for at, event, _ in self.recorder.lives.get(who, []):
+                if event == "Started":
                     since = at
                 elif since is not None:
                     spans.append(Span(who=who, begin=since, end=at, kind="alive", title=""))
@@ -322,26 +329,26 @@ class _Choice:
         spans: list[Span] = []
         for at, fault in self.recorder.faults:
             lasts = fault.kind == "pause" or fault.kind in _LASTING or KINDS[fault.kind][1] is not None
-            # When the world is healed, all faults end.
-            over = min(at + fault.for_ns, max(at, self.options.faults_ns)) if lasts else at
-            if at > self.end or over < self.begin:
+            # No fault outlasts the run's fault phase.
+            ends_at = min(at + fault.for_ns, max(at, self.options.faults_ns)) if lasts else at
+            if at > self.end or ends_at < self.begin:
                 continue
-            title = f"{_fault_words(fault)}\n{_ms(at)}" + (f" to {_ms(over)}" if lasts else "")
+            title = f"{_fault_words(fault)}\n{_ms(at)}" + (f" to {_ms(ends_at)}" if lasts else "")
             if fault.kind == "pause":
-                ends = [moment for moment, what, _ in self.recorder.lives.get(fault.who, []) if what != "Started"]
-                over = min([over, *(moment for moment in ends if moment >= at)])
-                spans.append(Span(who=fault.who, begin=at, end=over, kind="pause", title=title))
+                ends = [moment for moment, event, _ in self.recorder.lives.get(fault.who, []) if event != "Started"]
+                ends_at = min([ends_at, *(moment for moment in ends if moment >= at)])
+                spans.append(Span(who=fault.who, begin=at, end=ends_at, kind="pause", title=title))
                 continue
             if fault.kind in {"partition", "block"}:
-                whom = [fault.who] if fault.kind == "partition" else [fault.who, fault.other]
-                spans += [Span(who=who, begin=at, end=over, kind="partition", title=title) for who in whom]
+                affected = [fault.who] if fault.kind == "partition" else [fault.who, fault.other]
+                spans += [Span(who=who, begin=at, end=ends_at, kind="partition", title=title) for who in affected]
             if fault.kind not in _SHOWN_OTHERWISE:
-                spans.append(Span(who="", begin=at, end=over, kind="fault", title=title, label=_fault_words(fault)))
+                spans.append(Span(who="", begin=at, end=ends_at, kind="fault", title=title, label=_fault_words(fault)))
         return spans
 
 
 def _positions(cuts: dict[str, GhostCut], stream: Stream) -> tuple[int, int]:
-    """How many messages the cut has as sent on this stream, and how many as received. Equal if the stream is no channel of the cut."""
+    """Return the stream's sent and received counts at the cut, or (0, 0) if it is not a channel of the cut."""
     source, target = cuts.get(stream.source), cuts.get(stream.target)
     if source is None or target is None:
         return 0, 0
@@ -352,11 +359,11 @@ def _positions(cuts: dict[str, GhostCut], stream: Stream) -> tuple[int, int]:
 
 def _message_title(stream: Stream, number: int, put: int, arrived: int | None, role: str) -> str:
     envelope = decode_envelope(stream.sent[number], "a message of the run")
-    what = {"flight": "in flight at the cut\n", "orphan": "orphan: received before the cut, sent after it\n"}.get(
+    heading = {"flight": "in flight at the cut\n", "orphan": "orphan: received before the cut, sent after it\n"}.get(
         role, ""
     )
     return (
-        f"{what}message {envelope.id.hex()}, number {number + 1} on {stream.source} → {stream.target} (sessions "
+        f"{heading}message {envelope.id.hex()}, number {number + 1} on {stream.source} → {stream.target} (sessions "
         f"{stream.source_session}, {stream.target_session})\n{envelope.source} → {envelope.target}: {envelope.type}\n"
         + _times(put, arrived)
     )

@@ -1,7 +1,7 @@
 """Colours, arrow heads and legend of `simulations.commands.pictures.diagram`.
 
-Colours are classes, with a second set for readers who prefer a dark page. The background is part of the picture, so it is
-readable on any page. The rules use no CSS variables, because some renderers do not know them.
+Colours are CSS classes, with a second set for dark mode. The picture includes its background, so it is readable on any
+page. The rules avoid CSS variables, which some renderers do not support.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ _DARK: Final = {
 }
 
 
-def _colours(of: dict[str, str]) -> str:
+def _colours(palette: dict[str, str]) -> str:
     strokes = (
         (".axis,.lane,.begin", "lane"),
         (".down", "soft"),
@@ -65,20 +65,23 @@ def _colours(of: dict[str, str]) -> str:
         (".started,.leader", "soft"),
         (".pause", "pause"),
     )
-    rules = [f"{names}{{stroke:{of[colour]}}}" for names, colour in strokes]
-    rules += [f"{names}{{fill:{of[colour]}}}" for names, colour in fills]
+    rules = [f"{names}{{stroke:{palette[colour]}}}" for names, colour in strokes]
+    rules += [f"{names}{{fill:{palette[colour]}}}" for names, colour in fills]
     return "".join(rules)
 
 
 STYLE: Final = (
     "<style>"
     "path{fill:none}text.head{font-size:19px;font-weight:600}.name{font-weight:600}.end{text-anchor:end}"
-    ".mid{text-anchor:middle}.small,.cutname{font-size:12px}.tiny{font-size:11px}.count{font-size:12px;font-weight:700;stroke-width:4;paint-order:stroke}.cutname{font-weight:600}"
+    ".mid{text-anchor:middle}.small,.cutname{font-size:12px}.tiny{font-size:11px}"
+    ".count{font-size:12px;font-weight:700;stroke-width:4;paint-order:stroke}.cutname{font-weight:600}"
     ".lane{stroke-width:1.6}.down{stroke-width:.8;stroke-dasharray:2 6}.begin{stroke-width:2}.message{stroke-width:1.1}"
-    ".flight,.orphan{stroke-width:2.8}.marker{stroke-width:1.4;stroke-dasharray:6 4}.many{stroke-width:.8;opacity:.45}.lost{stroke-dasharray:3 3}"
+    ".flight,.orphan{stroke-width:2.8}.marker{stroke-width:1.4;stroke-dasharray:6 4}"
+    ".many{stroke-width:.8;opacity:.45}.lost{stroke-dasharray:3 3}"
     ".other{stroke-width:.9;stroke-dasharray:2 4;opacity:.7}.order{stroke-width:1;stroke-dasharray:1 4}"
     ".cutline{stroke-width:2.6}.cut,.othercut,.stored{stroke-width:1.6}.crash,.aborted{stroke-width:3}"
-    ".past{opacity:.09}.partition{opacity:.14}.fault{opacity:.25}.pause{opacity:.8}.broken{stroke-width:2;stroke-dasharray:8 4}"
+    ".past{opacity:.09}.partition{opacity:.14}.fault{opacity:.25}.pause{opacity:.8}"
+    ".broken{stroke-width:2;stroke-dasharray:8 4}"
     + _colours(_LIGHT)
     + "@media (prefers-color-scheme:dark){"
     + _colours(_DARK)

@@ -1,1 +1,1 @@
-"""Short acts after a cluster's run, for product code whose faults the cluster would hide or seldom meet."""
+"""Short scenarios run after a cluster simulation, for code whose bugs a full cluster would mask or rarely hit."""

@@ -1,4 +1,6 @@
-"""An MQTT broker, and what stands for paho below the real aiomqtt. Their packets cross `simulations.components.edges.tcp`, as msgpack.
+"""A simulated MQTT broker, and a fake paho client that runs underneath the real aiomqtt.
+
+They exchange msgpack-encoded packets over `simulations.components.edges.tcp`.
 
 As with QoS 0, a message counts as published once the socket has taken it.
 """
@@ -32,14 +34,14 @@ _LOST: Final = ReasonCode(PacketTypes.DISCONNECT, "Unspecified error")
 class _Packet(msgspec.Struct, array_like=True):
     kind: str
     number: int = 0
-    """The packet id if an answer is wanted. In the answer to ``connect``: the Maximum Packet Size."""
+    """The packet id, or 0 if no reply is expected. In the reply to ``connect``: the Maximum Packet Size."""
     topic: str = ""
     payload: bytes = b""
     denied: bool = False
 
 
 class _Packets(asyncio.Protocol):
-    """Each packet has its length in front."""
+    """A protocol of length-prefixed packets."""
 
     stream: Socket
 
@@ -51,7 +53,7 @@ class _Packets(asyncio.Protocol):
 
     @property
     def missing(self) -> int:
-        """Of the packet that arrives now."""
+        """Bytes still needed to complete the current packet."""
         return 4 + int.from_bytes(self._arrived[:4]) - len(self._arrived) if len(self._arrived) >= 4 else 0
 
     def data_received(self, data: bytes) -> None:
@@ -71,20 +73,20 @@ class _Packets(asyncio.Protocol):
 
 
 class Broker:
-    """The settings of a broker, which outlive its processes."""
+    """The broker's configuration and active fault, which survive its restarts."""
 
     def __init__(self, network: Network) -> None:
         self.random, self.probes = network.random, network.probes
         self.limit = self.random.pick((4_000, 30_000, 4 * MIB))
         self.beyond = self.random.pick(("named", "dropped", "disconnected"))
-        """Whether it names its limit, or else what it does with a larger message."""
+        """Policy for oversized messages: announce the limit (``named``), drop them silently, or disconnect."""
         self.trouble = ""
-        """``lossy``, or what its access rules deny: ``subscribe``, ``publish``, ``read``."""
+        """The active fault: ``lossy``, or an operation that is denied (``subscribe``, ``publish``, ``read``)."""
         self.subscribers: dict[_Session, str] = {}
-        """With the last level of the topics that each gets."""
+        """Session -> the last topic level of its subscription."""
 
     def run_on(self, host: Host) -> None:
-        """A process of the broker listens."""
+        """Start listening on this host."""
         host.network.listeners[BROKER] = host, lambda: _Session(self)
 
 
@@ -112,7 +114,7 @@ class _Session(_Packets):
             if broker.beyond != "dropped":
                 self.stream.abort()
         elif kind == "publish":
-            for session in [each for each, name in broker.subscribers.items() if name == target]:
+            for session in [subscriber for subscriber, name in broker.subscribers.items() if name == target]:
                 lost = broker.trouble == "read" or (broker.trouble == "lossy" and broker.random.chance(1, 4))
                 if lost or session.stream.get_write_buffer_size() > _QUEUE_BYTES:
                     broker.probes.hit("mqtt.message_lost")
@@ -121,7 +123,7 @@ class _Session(_Packets):
 
 
 class _Paho(_Packets):
-    """The calls of paho's client that aiomqtt and the transport make."""
+    """Implements the parts of paho's client that aiomqtt and the transport use."""
 
     def __init__(self, host: Host, callbacks: Any) -> None:  # noqa: ANN401 - the real client, which has aiomqtt's callbacks
         super().__init__()
@@ -136,7 +138,7 @@ class _Paho(_Packets):
         return {"to_process": self.missing}
 
     def socket(self) -> None:
-        """There is none on which options could be set."""
+        """Return None, since there is no real socket on which to set options."""
 
     def connect(self, *_: object) -> None:
         self._host.network.connect(self._host, BROKER).attach(self)
@@ -163,7 +165,7 @@ class _Paho(_Packets):
         return SimpleNamespace(rc=code, mid=number, is_published=lambda: False)
 
     def _request(self, kind: str, topic: str, payload: bytes = b"", *, answered: bool = True) -> tuple[int, int]:
-        """Paho's error code, and the packet id."""
+        """Send a request. Return paho's error code (4 means no connection) and the packet id."""
         self._number += 1
         self.send(_Packet(kind, self._number * answered, topic, payload))
         return 4 * self.stream.is_closing(), self._number
@@ -177,23 +179,23 @@ class _Paho(_Packets):
             self.on_disconnect(self, None, None, _GRANTED if self._leaves else _LOST, None)
 
     def received(self, packet: _Packet) -> None:
-        told, code = self._callbacks, _DENIED if packet.denied else _GRANTED
+        callbacks, code = self._callbacks, _DENIED if packet.denied else _GRANTED
         match packet.kind:
             case "connect":
-                told.on_connect(self, None, None, code, SimpleNamespace(MaximumPacketSize=packet.number))
+                callbacks.on_connect(self, None, None, code, SimpleNamespace(MaximumPacketSize=packet.number))
             case "subscribe":
-                told.on_subscribe(self, None, packet.number, [code], None)
+                callbacks.on_subscribe(self, None, packet.number, [code], None)
             case "unsubscribe":
-                told.on_unsubscribe(self, None, packet.number, [code], None)
+                callbacks.on_unsubscribe(self, None, packet.number, [code], None)
             case "publish":
-                told.on_publish(self, None, packet.number, code, None)
+                callbacks.on_publish(self, None, packet.number, code, None)
             case _:
                 self._next = MQTTMessage(topic=packet.topic.encode())
                 self._next.payload = packet.payload
                 self.loop_read()
 
     def loop_read(self, _packets: int = 1) -> int:
-        """Hand over the message that has come. The transport puts a method of its own around this one."""
+        """Deliver the pending message. The transport wraps this method."""
         if (message := vars(self).pop("_next", None)) is not None:
             self._callbacks.on_message(self, None, message)
         return 0

@@ -1,9 +1,11 @@
-"""A person reads a participant's folder (`folder_reader`) while its log begins segments and drops records.
+"""Tests `folder_reader` against a log that is concurrently rolling segments and dropping records.
 
-The reader writes nothing. So the writer runs first, and the folder is noted after each of its system calls. Each reading then begins
-at one of these moments, and between any two of its own calls time may jump ahead, also into the middle of a drop.
+The reader never writes, so the writer can run first, with the folder captured after each of its system calls. Each
+read starts at one of these states. Between any two of the reader's system calls, the folder may jump to a later state,
+including one in the middle of a drop.
 
-I17: a reading gives each record once, and all that were there from its beginning to its end. It never calls a sound log damaged.
+Invariant I17: a read returns no record twice, includes every record that existed throughout the read, and never
+reports an intact log as damaged.
 """
 
 from __future__ import annotations
@@ -44,25 +46,25 @@ AGENT: Final = "clerk/1"
 WRITES: Final = 16
 READINGS: Final = 40
 JUMPS_MAX: Final = folder_reader.TRIES // 2
-"""In one reading. The reader may give up if it is disturbed in each of its tries."""
+"""Maximum jumps per read. The reader is allowed to give up if every one of its attempts is disturbed."""
 
 
 class _Moment(NamedTuple):
-    """The folder between two system calls of the writer, and what the writer was told by then."""
+    """The folder between two of the writer's system calls, and what had been acknowledged by then."""
 
     files: dict[str, tuple[int, bytes]]
     """Name -> inode and content."""
     turns: int
     steps: int
-    """So many of each are acknowledged."""
+    """`turns` and `steps` count the acknowledged records of each type."""
     kept_from: int
     """Turns before this one may be dropped."""
     drops: bool
-    """A drop is next, or under way. Readings begin here more often."""
+    """Whether a drop is imminent or in progress. Reads start at such states more often."""
 
 
 class _Writer(SimulatedFiles):
-    """Writes a log, and notes each moment of its folder."""
+    """Writes a log, and captures every intermediate state of its folder."""
 
     def __init__(self, random: Prng) -> None:
         super().__init__(random)
@@ -73,21 +75,21 @@ class _Writer(SimulatedFiles):
         self._kept = dict.fromkeys(PartName, 1)
 
     def write_log(self) -> None:
-        """Turns and input are dropped up to some record. The steps begin anew, as their ledger does when it compacts."""
+        """Write records, randomly dropping old turns and inputs, and rewriting all steps as compaction does."""
         random, written = self._prng, dict.fromkeys(PartName, 0)
         sizes = {"segment_bytes": random.pick((1, 1, 600)), "input_bytes": random.pick((16, 16, 4_000, 1 << 20))}
         log = LogFiles(self, LogIdentity("simulated", "p1"), now=lambda: 1, **sizes)  # type: ignore[arg-type]  # numbers
         log.begin(Life(1, 1))
         for _ in range(WRITES):
-            turns, steps, anew = self._turns + random.between(1, 2), self._steps + 1, random.chance(1, 8)
+            turns, steps, compact = self._turns + random.between(1, 2), self._steps + 1, random.chance(1, 8)
             records = {
                 PartName.TURNS: [_turn(number) for number in range(self._turns + 1, turns + 1)],
-                PartName.EFFECTS: [_step(number) for number in range(1 if anew else steps, steps + 1)],
+                PartName.EFFECTS: [_step(number) for number in range(1 if compact else steps, steps + 1)],
                 PartName.INPUTS: [b"\xa5input"] * random.between(1, 2),
             }
             runs = {
-                part: Stretch(written[part] + 1, len(some), b"".join(some), anew and part is PartName.EFFECTS)
-                for part, some in records.items()
+                part: Stretch(written[part] + 1, len(batch), b"".join(batch), compact and part is PartName.EFFECTS)
+                for part, batch in records.items()
             }
             self._drops = False
             log.write(runs, sync=True)
@@ -120,7 +122,7 @@ class _Writer(SimulatedFiles):
         self._note()
 
     def remove(self, names: Iterable[str]) -> None:
-        """Each file goes in a call of its own."""
+        """Remove each file with a separate system call."""
         for name in names:
             super().remove([name])
             self._inodes.pop(name, None)
@@ -152,16 +154,18 @@ class _Reading:
 
     def __init__(self, moments: list[_Moment], random: Prng, probes: Probes) -> None:
         self._moments, self._random, self._probes = moments, random, probes
-        self._at = random.pick([at for at, each in enumerate(moments) if each.drops or not random.below(4)] or [0])
+        self._at = random.pick(
+            [index for index, moment in enumerate(moments) if moment.drops or not random.below(4)] or [0]
+        )
         self._one_of = {call: random.pick((3, 10, 100)) for call in ("list", "head", "read")}
-        """How seldom time jumps before each kind of call. Heads are read most often, and would otherwise get all jumps."""
+        """One in this many calls of each type is preceded by a jump. Otherwise the frequent head reads get them all."""
         self._far = random.pick((2, 4, 32))
         self.began = moments[self._at]
         self.calls = self.jumps = 0
 
     @property
     def now(self) -> _Moment:
-        """Where the writer stands."""
+        """The folder's current state."""
         return self._moments[self._at]
 
     def _files(self, call: str) -> dict[str, tuple[int, bytes]]:
@@ -172,30 +176,30 @@ class _Reading:
         return self.now.files
 
     def names(self) -> list[str]:
-        """The names at one moment."""
+        """List the file names."""
         return list(self._files("list"))
 
     def scandir(self, _folder: object) -> nullcontext[list[SimpleNamespace]]:
-        """The same with inodes, as `os.scandir` gives them."""
+        """List the files with their inodes, like `os.scandir`."""
         files = self._files("list").items()
         return nullcontext([SimpleNamespace(name=name, inode=inode.__int__) for name, (inode, _) in files])
 
     def read(self, name: str, call: str = "read") -> bytes:
-        """A whole file, if it is still there."""
-        if (found := self._files(call).get(name)) is None:
+        """Read a complete file, or raise `FileNotFoundError` if it has been removed."""
+        if (file := self._files(call).get(name)) is None:
             self._probes.hit("reader.segment_gone")
             raise FileNotFoundError(errno.ENOENT, "No such file or directory", name)
-        if name in self.began.files and not found[1].startswith(self.began.files[name][1]):
+        if name in self.began.files and not file[1].startswith(self.began.files[name][1]):
             self._probes.hit("reader.segment_replaced")
-        return found[1]
+        return file[1]
 
     def read_head(self, name: str, size: int) -> bytes:
-        """Its first bytes."""
+        """Read the first `size` bytes of a file."""
         return self.read(name, "head")[:size]
 
 
 class _Path(PurePosixPath):
-    """A path in a participant's folder that has an owner, and a log with turns and steps."""
+    """A fake path that reports an owner file and a log directory as present."""
 
     def is_dir(self) -> bool:
         return self.name == LOG_NAME
@@ -218,20 +222,20 @@ def read_beside_writer(seed: int, trace: Trace, probes: Probes) -> None:
     writer.write_log()
     for number in range(READINGS):
         reading = _Reading(writer.moments, random, probes)
-        wrong = _read(random.pick((_read_history, _read_history, _read_agents, _read_effects)), reading)
+        problem = _read(random.pick((_read_history, _read_history, _read_agents, _read_effects)), reading)
         trace.note(number, "reader", "Read", f"{reading.jumps} jumps", b"%d" % reading.calls)
-        if wrong:
-            raise Violation("I17", wrong)
+        if problem:
+            raise Violation("I17", problem)
 
 
 def _read(read: Callable[[_Path, _Reading], str], reading: _Reading) -> str:
-    """What is wrong with a reading; "": nothing."""
-    notes: dict[str, Any] = dict.fromkeys(("elsewhere_of", "refuse_later"), lambda _: None)
-    with patch.multiple(folder_reader, FolderFiles=lambda _: reading, os=reading, **notes):
+    """Perform one read. Return a description of what is wrong with it, or "" if it is correct."""
+    stubs: dict[str, Any] = dict.fromkeys(("elsewhere_of", "refuse_later"), lambda _: None)
+    with patch.multiple(folder_reader, FolderFiles=lambda _: reading, os=reading, **stubs):
         try:
             return read(_Path(reading.where).parent, reading)
         except (SnapshotError, StopIteration, RuntimeError) as error:
-            return f"the reader of a sound log ends with {error!r}"
+            return f"reading an intact log raised {error!r}"
 
 
 def _read_history(folder: Any, reading: _Reading) -> str:  # noqa: ANN401 - stands for a Path
@@ -245,19 +249,19 @@ def _read_history(folder: Any, reading: _Reading) -> str:  # noqa: ANN401 - stan
 def _read_agents(folder: Any, reading: _Reading) -> str:  # noqa: ANN401 - as above
     numbers = [
         number
-        for each in folder_reader.logged_agents(folder)
-        for number in range(each["last_turn_at_ms"] - each["turns"] + 1, each["last_turn_at_ms"] + 1)
+        for agent in folder_reader.logged_agents(folder)
+        for number in range(agent["last_turn_at_ms"] - agent["turns"] + 1, agent["last_turn_at_ms"] + 1)
     ]
     return _lacks("counted turns", numbers, reading.now.kept_from, reading.began.turns)
 
 
 def _read_effects(folder: Any, reading: _Reading) -> str:  # noqa: ANN401 - as above
-    numbers = [each["ordinal"] for each in folder_reader.effects_page(folder)["effects"]]
+    numbers = [effect["ordinal"] for effect in folder_reader.effects_page(folder)["effects"]]
     return _lacks("steps", numbers[::-1], 1, reading.began.steps)
 
 
-def _lacks(what: str, numbers: list[int], first: int, last: int) -> str:
-    """What is wrong if the numbers do not follow each other, or do not reach back to `first` and up to `last`."""
+def _lacks(label: str, numbers: list[int], first: int, last: int) -> str:
+    """Return an error description unless the numbers are consecutive and cover `first` to `last`."""
     if (
         numbers
         and numbers == list(range(numbers[0], numbers[-1] + 1))
@@ -265,4 +269,4 @@ def _lacks(what: str, numbers: list[int], first: int, last: int) -> str:
         and numbers[-1] >= last
     ):
         return ""
-    return f"the reader gives {what} {numbers}; each must come once, from {first} or earlier to {last} or later"
+    return f"the reader returned {label} {numbers}; expected each exactly once, covering at least {first} to {last}"

@@ -1,7 +1,7 @@
-"""TCP in memory, for asyncio's protocols: bytes arrive late and in other pieces, buffers fill, and connections break.
+"""In-memory TCP for asyncio protocols: bytes are delayed and re-segmented, buffers fill, and connections break.
 
-A socket that is closed with unread bytes, or gets some afterwards, answers with a reset. A reset throws away what its receiver has not
-read yet.
+A socket sends a reset if it is closed with unread bytes, or receives bytes after closing. A reset discards whatever
+its receiver has not read yet.
 """
 
 # ruff: noqa: SLF001 - the two ends of a connection know each other
@@ -31,14 +31,14 @@ _RESET: Final = None
 
 
 class Network:
-    """Who listens, and how fast the links are."""
+    """The listening hosts, and the latency and bandwidth of the links."""
 
     def __init__(self, world: World, random: Prng, probes: Probes) -> None:
         self.world, self.random, self.probes = world, random, probes
         self.latency_ns = log_uniform(random, 50 * US, 20 * MS)
         self.byte_ns = random.pick((1, 10, 500))
         self.window = random.pick((16_384, 131_072))
-        """Bytes that a socket has sent, and its other end has not read."""
+        """Maximum bytes that a socket may have sent and its peer has not yet read."""
         self.listeners: dict[str, tuple[Host, Callable[[], asyncio.BaseProtocol]]] = {}
         self.held_until: dict[str, int] = {}
         """Machine -> the end of its partition. TCP keeps the bytes, and delivers them then."""
@@ -69,11 +69,11 @@ class Host(Process):
         self.network = network
         self.loop = _Loop(self, step_ns)
         self.sockets: list[Socket] = []
-        """Those that are open."""
+        """The open sockets."""
         self.killed = False
 
     def kill(self) -> None:
-        """The system closes its sockets, and it gets no new ones. Its loop goes on, so that its tasks can be ended."""
+        """Close all sockets and refuse new ones. The loop keeps running so that its tasks can finish."""
         self.killed = True
         self.stop_listening()
         for socket in list(self.sockets):
@@ -126,16 +126,16 @@ class Socket(asyncio.Transport):
         self._last_at = 0
         self._full = self._paused = self._due = self._closing = self._closed = False
         self.half_open = False
-        """Nothing arrives here any more, not even the end."""
+        """If set, nothing arrives at this socket, not even EOF or a reset."""
         host.sockets.append(self)
 
     @property
     def busy(self) -> bool:
-        """Whether bytes from here are on their way."""
+        """Whether bytes sent from this socket are still in transit."""
         return self._room < self._network.window and not self.half_open and not self.other._closed
 
     def attach(self, protocol: asyncio.BaseProtocol) -> None:
-        """From now on this protocol is told what happens."""
+        """Start delivering this socket's events to the protocol."""
         self._protocol = protocol
         protocol.connection_made(self)
         if self._closed:
@@ -145,7 +145,7 @@ class Socket(asyncio.Transport):
     # --- for protocols
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        """Send what the window has room for, and keep the rest."""
+        """Send as much as the window allows, and buffer the rest."""
         if not self._closing:
             self._unsent += data
             self._flush()
@@ -155,11 +155,11 @@ class Socket(asyncio.Transport):
                 self._protocol.pause_writing()
 
     def get_write_buffer_size(self) -> int:
-        """Bytes that wait for room."""
+        """Return the number of buffered, unsent bytes."""
         return len(self._unsent)
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        """The protocol is paused above `high`, and goes on when all is sent."""
+        """Pause the protocol above `high` buffered bytes, and resume it when the buffer is empty."""
         self._high = high or 0
 
     def pause_reading(self) -> None:
@@ -167,21 +167,21 @@ class Socket(asyncio.Transport):
         self._paused = True
 
     def resume_reading(self) -> None:
-        """Read on."""
+        """Resume delivering received bytes."""
         self._paused = False
         self._read_soon()
 
     def is_closing(self) -> bool:
-        """Whether it takes no more bytes."""
+        """Return whether the socket is closing or closed."""
         return self._closing
 
     def close(self) -> None:
-        """Read no more, and end when all is sent."""
+        """Stop reading, and close once the write buffer is empty."""
         self._closing = True
         self._flush()
 
     def abort(self, error: OSError | None = None) -> None:
-        """End at once."""
+        """Close immediately, discarding buffered bytes."""
         if not self._closed:
             self._closing = self._closed = True
             self._send(_RESET if error or any(self._unread) else _END)
@@ -191,7 +191,7 @@ class Socket(asyncio.Transport):
             if self._protocol is not None:
                 self._host.loop.call_soon(self._protocol.connection_lost, error)
 
-    # --- the way of bytes
+    # --- transmission
 
     def _flush(self) -> None:
         random = self._network.random
@@ -213,6 +213,7 @@ class Socket(asyncio.Transport):
         held = (network.held_until.get(end._host.name, 0) for end in (self, self.other))
         leaves = max(self._host.now, network.world.now, *held)
         arrives = leaves + network.latency_ns + network.random.below(network.latency_ns)
+        # Arrival times increase strictly, so jitter never reorders a connection's bytes.
         self._last_at = max(self._last_at, arrives) + 1 + len(piece or b"") * network.byte_ns
         network.world.at(self._last_at, network.random, self.other._arrive, piece)
 

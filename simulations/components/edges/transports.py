@@ -1,10 +1,12 @@
-"""Two or three of the product's transports carry frames over `simulations.components.edges.tcp`: MQTT or WebSocket.
+"""Tests two or three real MQTT or WebSocket transports over `simulations.components.edges.tcp`.
 
-There are no channels above them, whose resending would hide what a transport loses when it closes. The phases:
-  1. Faults. Frames may get lost, and are sent again. None arrives that was not sent, or more often than it was sent (I6).
-  2. Healed. All connect again, every frame arrives, also a large one, and nobody is called silent any more (L2). No
-     connection is left over (L7).
-  3. One end sends its last frames and closes. They all arrive, in order (I40), and no task is left (L7).
+The channel layer is left out, because its retransmissions would hide frames that a transport loses on close. There are
+three phases, with the ids of the checked invariants in parentheses:
+
+1. Faults. Frames may be lost and are resent. No frame arrives more often than it was sent (I6).
+2. Recovery. All endpoints reconnect, every frame arrives, including large ones, and no peer is still reported as
+   silent (L2). No connection is leaked (L7).
+3. Shutdown. One endpoint sends its last frames and closes. They all arrive in order (I40), and no task is leaked (L7).
 """
 
 from __future__ import annotations
@@ -46,7 +48,7 @@ FAULTS_NS: Final = 15 * SECOND
 FRAMES: Final = 24
 RESEND_NS: Final = 2 * SECOND
 HEALED_NS: Final = 180 * SECOND
-"""The copy of a large frame may be held back for two minutes (`large_frames`)."""
+"""The recovery deadline. Resending a large frame may be delayed for two minutes (`large_frames`)."""
 CLOSED_NS: Final = 5 * SECOND
 LAST_FRAMES: Final = 20
 FAULTS: Final = ("cut", "half-open", "partition", "pause", "crash", "stop")
@@ -54,31 +56,31 @@ BROKER_FAULTS: Final = ("lossy", "subscribe", "publish", "read")
 
 
 class _End(Host):
-    """One process with a transport, and that one's sink."""
+    """An endpoint: a process that runs one transport and receives its callbacks."""
 
-    def __init__(self, act: _Act, name: str) -> None:
-        super().__init__(act.network, name, 20 * US)
-        self._act = act
+    def __init__(self, scenario: _Act, name: str) -> None:
+        super().__init__(scenario.network, name, 20 * US)
+        self._act = scenario
         self.wire: SimulatedMqtt | websocket.WebSocketTransport = (
             SimulatedMqtt(self, CLUSTER)
-            if act.broker
+            if scenario.broker
             else websocket.WebSocketTransport(
                 cluster=CLUSTER, participant=ParticipantId(name), keys=KEYS, listen=f"{name}:{PORT}"
             )
         )
         clock: Any = SimpleNamespace(now=lambda: self.now, call_at=self.call_at)
-        self.watch = PeerWatch(name, self.wire, clock, lambda: act.probes.hit("transport.peer_silent"))
-        self.peers = {peer: f"ws://{peer}:{PORT}" for peer in act.names if peer != name}
+        self.watch = PeerWatch(name, self.wire, clock, lambda: scenario.probes.hit("transport.peer_silent"))
+        self.peers = {peer: f"ws://{peer}:{PORT}" for peer in scenario.names if peer != name}
         self.connected: dict[str, bool] = {}
         self.owed: dict[bytes, str] = {}
-        """Its frames that have not arrived, with their targets."""
+        """Sent frames that have not arrived yet -> their target."""
         self.received: list[bytes] = []
         self.ends = asyncio.Event()
         self.main = self.loop.create_task(self._run(), name="main")
         self.main.add_done_callback(self._ran)
 
     async def _run(self) -> None:
-        with suppress(ConfigError):  # no broker takes it, so it is started again
+        with suppress(ConfigError):  # if it cannot connect to the broker, the process exits and is restarted
             await self.wire.start(self)
             self.wire.set_peers(self.peers)
             members = [Member(id=peer, session=1, address=address) for peer, address in self.peers.items()]
@@ -112,15 +114,15 @@ class _End(Host):
             self.loop.call_later(RESEND_NS / SECOND, self._resend)
 
     def frame_received(self, frame: bytes) -> None:
-        act = self._act
+        scenario = self._act
         self._note("Received", f"{len(frame)} bytes", frame[-16:])
-        act.on_their_way[self.name, frame] -= 1
-        if act.on_their_way[self.name, frame] < 0:
-            self.loop.fail(Violation("I6", f"{self.name} gets a frame that is not on its way there: {frame[:96]!r}"))
-        if len(frame) > large_frames.WHOLE_BYTES_MAX or (act.broker and len(frame) > act.broker.limit):
-            act.probes.hit("transport.pieces_joined")
+        scenario.on_their_way[self.name, frame] -= 1
+        if scenario.on_their_way[self.name, frame] < 0:
+            self.loop.fail(Violation("I6", f"{self.name} received an unsent or duplicate frame: {frame[:96]!r}"))
+        if len(frame) > large_frames.WHOLE_BYTES_MAX or (scenario.broker and len(frame) > scenario.broker.limit):
+            scenario.probes.hit("transport.pieces_joined")
         self.received.append(frame)
-        for end in act.ends.values():
+        for end in scenario.ends.values():
             end.owed.pop(frame, None)
 
     def peer_connected(self, peer: str) -> None:
@@ -134,13 +136,13 @@ class _End(Host):
         self._note("Disconnected", f"{peer}: {reason}")
         self.connected[peer] = False
 
-    def _note(self, what: str, detail: str, mark: bytes = b"") -> None:
+    def _note(self, event: str, detail: str, mark: bytes = b"") -> None:
         if not self.killed:
-            self.world.trace.note(self.now, self.name, what, detail, mark)
+            self.world.trace.note(self.now, self.name, event, detail, mark)
 
 
 class _Act(logging.Handler):
-    """The ends, their faults, and what is demanded of them. It also hears what the transports log."""
+    """One scenario: the endpoints, their faults and the checks. As a log handler, it fails on any logged error."""
 
     def __init__(self, seed: int, trace: Trace, probes: Probes, *, broker: bool) -> None:
         super().__init__()
@@ -150,7 +152,7 @@ class _Act(logging.Handler):
         self.broker = Broker(self.network) if broker else None
         self.names = ["p1", "p2", "p3"][: self.random.between(2, 3)]
         self.hosts: list[Host] = []
-        """All processes that there ever were."""
+        """All processes, including terminated ones."""
         self.ends: dict[str, _End] = {}
         self.on_their_way: Counter[tuple[str, bytes]] = Counter()
         self._codec = FrameCodec(CLUSTER, KEYS)
@@ -206,14 +208,13 @@ class _Act(logging.Handler):
             until = min(FAULTS_NS, at + random.pick((10 * MS, SECOND, 12 * SECOND)))
             name = random.pick(machines)
             self.world.at(at, random, self._fault, kind, name, until)
-            if kind in ("pause", "partition") and random.chance(
-                1, 2
-            ):  # others then connect to one that does not answer
+            if kind in ("pause", "partition") and random.chance(1, 2):
+                # Also break the connections, so that peers reconnect to a host that does not respond.
                 self.world.at(at, random, self._fault, "cut", name, until)
         self.world.run(FAULTS_NS)
 
     def _fault(self, kind: str, name: str, until: int) -> None:
-        host = next(each for each in reversed(self.hosts) if each.name == name)
+        host = next(candidate for candidate in reversed(self.hosts) if candidate.name == name)
         if host.killed or (kind in ("cut", "half-open") and not host.sockets):
             return
         self.world.trace.note(self.world.now, name, "Fault", f"{kind}, until {until / MS:.0f} ms", kind.encode())
@@ -239,9 +240,9 @@ class _Act(logging.Handler):
         else:
             host.loop.call_soon(host.ends.set)
 
-    def _demand(self, invariant: str, within_ns: int, lacking: Callable[[], str]) -> None:
+    def _demand(self, invariant: str, within_ns: int, find_problem: Callable[[], str]) -> None:
         end = self.world.now + within_ns
-        while text := lacking():
+        while text := find_problem():
             if self.world.now >= end:
                 raise LivenessViolation(invariant, f"after {within_ns // SECOND} s without faults, {text}")
             self.world.run(self.world.now + 100 * MS)
@@ -250,8 +251,8 @@ class _Act(logging.Handler):
         for name, end in self.ends.items():
             if end.killed or end.ends.is_set():
                 return f"{name} does not run"
-            if apart := [peer for peer in end.peers if not end.connected.get(peer)]:
-                return f"{name} is not connected to {apart[0]}"
+            if disconnected := [peer for peer in end.peers if not end.connected.get(peer)]:
+                return f"{name} is not connected to {disconnected[0]}"
             for frame, peer in end.owed.items():
                 return f"a frame of {len(frame)} bytes from {name} has not reached {peer}"
             for alert in end.watch.alerts():
@@ -268,35 +269,38 @@ class _Act(logging.Handler):
 
     def _left_open(self) -> str:
         for name, end in self.ends.items():
-            # Half-open ones are the system's to end.
-            if (count := sum(not each.half_open for each in end.sockets)) > (1 if self.broker else len(end.peers)):
+            # Half-open sockets do not count: cleaning them up is the operating system's job.
+            count = sum(not socket.half_open for socket in end.sockets)
+            expected = 1 if self.broker else len(end.peers)
+            if count > expected:
                 return f"{name} keeps {count} connections open"
         return ""
 
     def closing(self) -> None:
         self._restarts = False
-        leaver = self.ends[self.random.pick(self.names)]
-        stayer = self.ends[self.random.pick(list(leaver.peers))]
-        before = len(stayer.received)
-        # Answers are still on their way to the one that closes: to its greeting of a new peer, and from an old one.
-        leaver.loop.call_soon(leaver.wire.set_peers, {**leaver.peers, "p9": f"ws://p9:{PORT}"})
-        self._send(stayer.name, leaver.name, 100)
-        last = [self._send(leaver.name, stayer.name, self.random.between(5, 900)) for _ in range(LAST_FRAMES)]
-        leaver.loop.call_soon(leaver.ends.set)
-        self._demand("L9", CLOSED_NS, lambda: "" if leaver.killed else f"{leaver.name} has not closed")
-        self._demand("L7", SECOND, lambda: "".join(f"{task.get_name()} is left" for task in leaver.loop.tasks()[:1]))
+        sender = self.ends[self.random.pick(self.names)]
+        receiver = self.ends[self.random.pick(list(sender.peers))]
+        before = len(receiver.received)
+        # Close while data is still inbound: the reply to greeting a new peer, and a frame from an existing one.
+        sender.loop.call_soon(sender.wire.set_peers, {**sender.peers, "p9": f"ws://p9:{PORT}"})
+        self._send(receiver.name, sender.name, 100)
+        last = [self._send(sender.name, receiver.name, self.random.between(5, 900)) for _ in range(LAST_FRAMES)]
+        sender.loop.call_soon(sender.ends.set)
+        self._demand("L9", CLOSED_NS, lambda: "" if sender.killed else f"{sender.name} has not closed")
+        self._demand("L7", SECOND, lambda: "".join(f"{task.get_name()} is left" for task in sender.loop.tasks()[:1]))
         with suppress(LivenessViolation):
-            self._demand("I40", CLOSED_NS, lambda: "frames are owed" * bool(leaver.owed))
-        if (got := list(dict.fromkeys(each for each in stayer.received[before:] if each in last))) != last:
-            numbers = [last.index(each) + 1 for each in got]
-            raise Violation("I40", f"of the last {LAST_FRAMES} frames of {leaver.name}, {stayer.name} gets {numbers}")
+            self._demand("I40", CLOSED_NS, lambda: "frames are owed" * bool(sender.owed))
+        received = list(dict.fromkeys(frame for frame in receiver.received[before:] if frame in last))
+        if received != last:
+            numbers = [last.index(frame) + 1 for frame in received]
+            raise Violation("I40", f"of the last {LAST_FRAMES} frames of {sender.name}, {receiver.name} gets {numbers}")
 
     def unwind(self) -> None:
-        """End all tasks in order, so that the interpreter does not complain about them."""
+        """Let all tasks finish, so that the interpreter does not warn about pending ones."""
         self._over, self._restarts = True, False
         for host in self.hosts:
             host.kill()
-        with suppress(Exception):  # the act has its outcome already
+        with suppress(Exception):  # the scenario's outcome is already decided
             self.world.run(self.world.now + 30 * SECOND)
         for host in self.hosts:
             host.loop.close()
@@ -312,21 +316,21 @@ def carry_frames(seed: int, trace: Trace, probes: Probes, *, broker: bool) -> No
     Raises:
         Violation: I6, I40, L2, L7 or L9.
     """
-    act, logger = _Act(seed, trace, probes, broker=broker), logging.getLogger("cleancut")
+    scenario, logger = _Act(seed, trace, probes, broker=broker), logging.getLogger("cleancut")
     with ExitStack() as stack:
         for owner, name, value in (
-            (logger, "handlers", [act]),
+            (logger, "handlers", [scenario]),
             (logger, "propagate", False),
             (backoff, "random", Random(seed)),  # noqa: S311 - not a secret
-            (large_frames, "monotonic", lambda: act.world.now / SECOND),
-            (packet_size, "monotonic", lambda: act.world.now / SECOND),
-            (opening, "connected_socket", act.network.connected_socket),
+            (large_frames, "monotonic", lambda: scenario.world.now / SECOND),
+            (packet_size, "monotonic", lambda: scenario.world.now / SECOND),
+            (opening, "connected_socket", scenario.network.connected_socket),
             (websocket, "raise_limit", lambda _: None),
         ):
             stack.enter_context(patch.object(owner, name, value))
         stack.callback(logger.setLevel, logger.level)
         logger.setLevel(logging.INFO)
-        stack.callback(act.unwind)
-        act.with_faults()
-        act.healed()
-        act.closing()
+        stack.callback(scenario.unwind)
+        scenario.with_faults()
+        scenario.healed()
+        scenario.closing()

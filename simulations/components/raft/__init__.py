@@ -1,1 +1,1 @@
-"""The Raft library (pysyncobj) in a deterministic world, alone and inside our shell. Run ``python -m simulations.raft``."""
+"""Deterministic simulation of pysyncobj, with and without our safety wrapper. Run ``python -m simulations.raft``."""

@@ -1,6 +1,7 @@
 """``python -m simulations.raft sweep --seeds 0..300 [--kind NAME]`` and ``run --kind NAME --seed N``.
 
-Exit code 1: our shell has violated an invariant. Exit code 2: the stock library has lost nothing, so the simulation proves nothing.
+Exit code 1: pysyncobj violated an invariant inside our safety wrapper. Exit code 2: the unmodified (stock) library
+lost no commands, so the simulation failed to detect its known bugs.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from simulations.components.raft.world import Outcome, run_schedule
 
 @click.group()
 def main() -> None:
-    """Run the Raft library in a deterministic world, alone (stock) and inside our shell."""
+    """Simulate the Raft library deterministically, unmodified (stock) and inside Cleancut's safety wrapper."""
 
 
 @main.command()

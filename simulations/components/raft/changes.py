@@ -1,12 +1,12 @@
-"""A world in which an operator keeps adding and removing coordinators, at the worst moments.
+"""A Raft simulation in which an operator keeps adding and removing coordinators at the worst moments.
 
-Nobody's settings are ever brought up to date, and a removed coordinator runs on until its id is added again. Besides what
-holds in every world:
+Startup settings are never updated, and a removed coordinator keeps running until its id is added again. A `Seat` is
+one coordinator's entry in the versioned membership. In addition to the invariants of `World`:
 
-* No two coordinators have committed different entries under one index.
-* Whoever could win an election now has every committed entry. This finds a loss without waiting for that election.
-* A newcomer is made a voter only when it has the log and gives votes.
-* In the end all members agree on the group, and each change is finished.
+* No two coordinators commit different entries at the same index.
+* Any coordinator that could win an election has every committed entry. This detects a loss before that election.
+* A new coordinator is promoted to voter only once it has caught up and grants votes.
+* At the end, all members agree on the membership, and every change is complete.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ if TYPE_CHECKING:
 
 MACHINES: Final = 5
 ROUND_CHANCE: Final = 12
-"""Every so many steps, all tick and all messages arrive. Five coordinators would hardly elect a leader otherwise."""
+"""One step in this many ticks all members and delivers all messages. Otherwise five would rarely elect a leader."""
 
 
 class ChangingWorld(World):
-    """`Options.size` of the machines found the group. The others wait to be added."""
+    """The first `Options.size` machines form the initial group. The others wait to be added."""
 
     def __init__(self, seed: int, options: Options) -> None:
         super().__init__(seed, options, MACHINES)
@@ -44,7 +44,7 @@ class ChangingWorld(World):
         """The newest version that is known to be committed."""
 
     def link(self, a: str, b: str, *, up: bool) -> None:
-        """Mend or cut the network between two coordinators. They connect only if they want to, as in the real transport."""
+        """Restore or cut a link. As in the real transport, both memberships must allow the connection."""
         if up:
             self._cut.discard((min(a, b), max(a, b)))
             self._connect(a, b)
@@ -56,15 +56,15 @@ class ChangingWorld(World):
         key = min(a, b), max(a, b)
         if key in self._cut or a not in self.members or b not in self.members:
             return
-        one, other = self.members[a].raft.membership, self.members[b].raft.membership
+        membership_a, membership_b = self.members[a].raft.membership, self.members[b].raft.membership
         if not self._links.get(key):
-            if b not in one.peers and a not in other.peers:
+            if b not in membership_a.peers and a not in membership_b.peers:
                 return
-            self._hello[a, b], self._hello[b, a] = one.current.version, other.current.version
-        super().link(a, b, up=one.admits(b, self._hello[b, a]) and other.admits(a, self._hello[a, b]))
+            self._hello[a, b], self._hello[b, a] = membership_a.current.version, membership_b.current.version
+        super().link(a, b, up=membership_a.admits(b, self._hello[b, a]) and membership_b.admits(a, self._hello[a, b]))
 
     def change(self, leader: str, name: str, *, add: bool) -> str:
-        """Ask a coordinator for a change. Returns the code of its refusal, or ""."""
+        """Request a membership change. Return the error code, or "" if it is accepted."""
         membership = self.members[leader].raft.membership
         try:
             if add:
@@ -148,21 +148,22 @@ class ChangingWorld(World):
 
     def check(self) -> None:
         super().check()
-        rafts = {name: each.raft for name, each in self.members.items() if not each.raft.journal.rejoining}
+        rafts = {name: member.raft for name, member in self.members.items() if not member.raft.journal.rejoining}
+        # (term, index) of each log's last entry, which Raft compares when granting a vote.
         ends = {name: log_of(raft)[-1][:0:-1] for name, raft in rafts.items()}
         newest = self._committed[max(self._committed)] if self._committed else None
         for name, raft in rafts.items():
             voters = raft.membership.current.having("voter")
-            votes = sum(each in ends and ends[each] <= ends[name] for each in voters)
+            votes = sum(voter in ends and ends[voter] <= ends[name] for voter in voters)
             if not (newest and name in voters and 2 * votes > len(voters)):
                 continue
             if newest[1] >= log_of(raft)[0][1] and entry_at(raft, newest[1]) != newest:
                 self._violated(f"{name} could be elected without the committed entry {newest[1]}")
 
     def may_lose(self, leader: str) -> bool:
-        """Whether the group has to go on without this leader: each version that may count has three voters."""
+        """Return whether the group can survive this leader: every possibly active membership has 3+ voters."""
         versions = [self._agreed, self.members[leader].raft.membership.current]
-        return all(len(each.having("voter")) >= 3 for each in versions)
+        return all(len(version.having("voter")) >= 3 for version in versions)
 
     def settled(self) -> bool:
         """Whether all members that run have applied all entries, and no change is under way."""
@@ -170,16 +171,16 @@ class ChangingWorld(World):
             raft = member.raft
             if raft.leads and raft.raftLastApplied == last(member):
                 group = raft.membership.current
-                there = {name: self.members[name].raft for name in group.seats if name in self.members}
+                running = {name: self.members[name].raft for name in group.seats if name in self.members}
                 return not group.having("leaving") and all(
-                    (each.raftLastApplied, each.membership.current.version, each.membership.role)
+                    (replica.raftLastApplied, replica.membership.current.version, replica.membership.role)
                     == (raft.raftLastApplied, group.version, "voter")
-                    for each in there.values()
+                    for replica in running.values()
                 )
         return False
 
     def finish(self) -> Outcome:
-        """See `World`. Those that are no members need not have anything."""
+        """Run the final checks on current members only; removed coordinators need not have caught up."""
         self.check()
         self.outcome.changes = self._agreed.version
         for name in set(self.members) - set(self._agreed.seats):

@@ -1,4 +1,4 @@
-"""The kinds of schedules. Those named ``stock-*`` use the library without our shell and are expected to lose commands."""
+"""Named fault schedules for Raft. ``stock-*`` runs pysyncobj without our wrapper, and is expected to lose commands."""
 
 from __future__ import annotations
 
@@ -33,7 +33,13 @@ KINDS: Final[Mapping[str, Options]] = {
     "changes-from-one": replace(_CHANGES, size=1),
     "changes-from-four": replace(_CHANGES, size=4, voters_min=3),
 }
-"""leader-crash: no faults until the leader dies for good. faults: cuts, crashes, power losses, restarts. storage: the
-same with frequent compaction, snapshots shipped, failing syncs, deaths inside file operations. rejoin: disks
-are lost as a whole, one at a time. bad-minority: followers are deaf, cut off or down, and the leader must stay; then as leader-crash. changes: as
-storage-leader-crash, while coordinators are added and removed."""
+"""The schedule families:
+
+* leader-crash: no faults until the leader crashes permanently.
+* faults: broken links, crashes, power losses and restarts.
+* storage: the same, plus frequent compaction, snapshot transfers, failing syncs and crashes inside file operations.
+* rejoin: entire disks are lost, one at a time.
+* bad-minority: some followers receive nothing, are partitioned or are down, and the leader must keep its term.
+  Continues as leader-crash.
+* changes: like storage-leader-crash, while coordinators are added and removed.
+"""

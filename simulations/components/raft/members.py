@@ -1,7 +1,7 @@
-"""A simulated coordinator, of two kinds: the library without our shell (stock), and the library inside it.
+"""Simulated Raft members: unmodified pysyncobj (`StockMember`), and pysyncobj in our safety wrapper (`GuardedMember`).
 
-Both run real pysyncobj code; only clock, network, disk and randomness are simulated. The state machine is a list of numbers, so
-lost, repeated and reordered commands are visible.
+Both run the real library; only the clock, network, disk and randomness are simulated. The state machine is a list of
+numbers, so lost, repeated and reordered commands are visible.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ Post: TypeAlias = "Callable[[str, str, Any], None]"
 """Called with source, target and message: puts the message on the network."""
 
 BATCH_BYTES = 300
-"""Most bytes of one append: two or three entries. Bugs show with many appends, not with large ones."""
+"""Maximum size of one append: two or three entries. Many small appends expose more bugs than a few large ones."""
 TIMING = RaftTiming()
 
 
@@ -42,7 +42,7 @@ class SimulatedMember(Protocol):
         ...
 
     def tick(self) -> None:
-        """Run one turn of the driver. Messages leave at its end."""
+        """Run one iteration of the driver, and send the resulting messages."""
         ...
 
     def receive(self, source: str, message: Any) -> None:  # noqa: ANN401 - each kind has its own form
@@ -54,7 +54,7 @@ class SimulatedMember(Protocol):
         ...
 
     def connected(self, peer: str, *, rejoining: bool) -> None:
-        """A connection is open. The peer says whether it has lost its folder."""
+        """Handle a new connection. `rejoining` means that the peer has lost its data directory."""
         ...
 
     def disconnected(self, peer: str) -> None:
@@ -78,7 +78,7 @@ class _Wire(Transport):  # type: ignore[misc] # the library is untyped
 
 
 class _StockMachine(SyncObj):  # type: ignore[misc] # the library is untyped
-    """The library without our shell, with one replicated method."""
+    """The unmodified library, with one replicated method."""
 
     def __init__(self, name: str, names: list[str], transport: Transport, journal: str | None) -> None:
         self.numbers: list[int] = []
@@ -100,7 +100,7 @@ class _StockMachine(SyncObj):  # type: ignore[misc] # the library is untyped
 
 
 class StockMember:
-    """A coordinator without our shell: with the library's default times and its own `FileJournal` (in memory if there is no folder)."""
+    """An unmodified member with default timeouts. It uses the library's `FileJournal`, or memory without a folder."""
 
     def __init__(self, name: str, names: list[str], post: Post, folder: Path | None) -> None:
         self.name = name
@@ -149,7 +149,7 @@ class StockMember:
 
 
 class GuardedMember:
-    """A coordinator with our `Replica` on a simulated disk. As in `group.py`, a turn is: tick, sync and messages, then results."""
+    """Our `Replica` on a simulated disk. As in production, it ticks, syncs and sends before it reports results."""
 
     def __init__(
         self,
@@ -173,7 +173,7 @@ class GuardedMember:
         self._wire = _Wire(self._send)
         self.raft = Replica(
             coordinator=CoordinatorId(name),
-            members=tuple(CoordinatorId(each) for each in names),
+            members=tuple(CoordinatorId(member) for member in names),
             cluster="simulated",
             files=files,
             transport=self._wire,
@@ -211,7 +211,11 @@ class GuardedMember:
     def receive(self, source: str, message: Any) -> None:  # noqa: ANN401 - see the protocol
         node = Member(source)
         plain = decode_message(message[LENGTH.size :])
-        for answer in self.raft.guards.receive(node, plain, lambda mended: self._wire._onMessageReceived(node, mended)):  # noqa: SLF001
+        for answer in self.raft.guards.receive(
+            node,
+            plain,
+            lambda corrected: self._wire._onMessageReceived(node, corrected),  # noqa: SLF001
+        ):
             self._outgoing.append((source, encode_frame(answer)))
 
     def submit(self, number: int) -> None:

@@ -1,4 +1,4 @@
-"""A small random generator that gives the same draws in every version of Python."""
+"""A small random generator that produces the same sequence in every Python version."""
 
 from __future__ import annotations
 
@@ -19,8 +19,7 @@ class Prng:
     def __init__(self, seed: int) -> None:
         self._state = seed & _MASK
 
-    # A simulated world draws several times for each event. So each method contains the generator's code: a call would cost as
-    # much as the draw.
+    # The generator is inlined in each method: it runs several times per event, and a call would double its cost.
 
     def next(self) -> int:
         """64 random bits."""
@@ -48,7 +47,7 @@ class Prng:
         return (z ^ (z >> 31)) % denominator < numerator
 
     def tie(self) -> int:
-        """A cheap draw for ordering events of the same instant: one step of the stream, 16 bits, mixed once."""
+        """Return 16 cheaply mixed bits, for ordering simultaneous events."""
         self._state = z = (self._state + 0x9E3779B97F4A7C15) & _MASK
         return ((z ^ (z >> 30)) * 0xBF58476D1CE4E5B9 >> 48) & 0xFFFF
 

@@ -1,12 +1,12 @@
-"""A deterministic world of coordinators: one clock, one network, one disk each, and a schedule drawn from a seed.
+"""A deterministic simulation of a Raft group: a virtual clock and network, a disk per member, and a seeded schedule.
 
-The network behaves like TCP: each direction of a connection keeps the order and loses nothing. If the connection is cut or an end
-crashes, messages on their way are lost. The seed draws everything else: which coordinator ticks, which message is delivered, and
-when time passes.
+The network behaves like TCP: each direction of a connection is ordered and lossless, but messages in transit are lost
+when the link is cut or an endpoint crashes. The seed decides which coordinator ticks, which message is delivered, and
+how time advances.
 
-At every moment (`check`) of any two coordinators' applied sequences one must begin with the other, no number may be applied
-twice, and no term may have two leaders. At the end every acknowledged number must be in every sequence, and all coordinators must have
-caught up. Faults of a minority of followers must not cause an election.
+Invariants at all times (`check`): of any two applied sequences, one is a prefix of the other; no command is applied
+twice; and no term has two leaders. At the end, all coordinators must have caught up and applied every acknowledged
+command. Faults in a minority of followers must not cause an election.
 """
 
 from __future__ import annotations
@@ -42,10 +42,11 @@ class Options:
 
     size: int = 3
     guarded: bool = True
+    """Whether pysyncobj runs inside our safety wrapper, rather than unmodified (stock)."""
     steps_min: int = 300
     steps_max: int = 1500
     crash_leader_at_end: bool = True
-    """Kill the leader for good when the faulty phase ends. This is the simplest way to make the stock library lose commands."""
+    """Permanently kill the leader after the fault phase: the simplest way to make the stock library lose commands."""
     link_faults: int = 0
     crashes: int = 0
     """Crash of a coordinator (a quorum stays up); half of them lose power, and half die inside a file operation."""
@@ -55,10 +56,10 @@ class Options:
     """Half of the restarts find an empty disk and rejoin, if nobody else is rejoining."""
     compact_entries: int = 10**9
     bad_minority: bool = False
-    """The schedule begins with faults of a minority of followers, in a group that is quick otherwise. The leader must stay."""
+    """Start with faults in a minority of followers of an otherwise healthy group. The leader must keep its term."""
     world: Callable[[int, Options], World] = lambda seed, options: World(seed, options)  # noqa: PLW0108 - it is defined below
     voters_min: int = 1
-    """In a `ChangingWorld`, coordinators are removed down to so many voters."""
+    """The minimum number of voters that a `ChangingWorld` keeps."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -93,7 +94,7 @@ class World:
             (a, b): deque() for a in self.names for b in self.names if a != b
         }
         self.stalled: set[tuple[str, str]] = set()
-        """Directions in which `round` delivers nothing, as when all packets are lost and the connection has not ended yet."""
+        """Directions in which `round` delivers nothing, as with total packet loss on an open connection."""
         self._disks = {name: SimulatedFiles(Prng(seed * 1000 + n)) for n, name in enumerate(self.names)}
         self._folder: Path | None = None
         self._acknowledged: dict[int, None] = {}
@@ -136,7 +137,7 @@ class World:
             disk.lose_power()
 
     def restart(self, name: str) -> None:
-        """Start `name` again with the contents of its disk. If it refuses to start after a mere crash, that is a violation."""
+        """Restart `name` from its disk. Refusing to start after an ordinary crash is a violation."""
         if self.options.wipes and not any(map(self._is_rejoining, self.names)) and self.prng.chance(1, 2):
             self._disks[name].wipe()
             self._rejoining[name] = True
@@ -161,12 +162,12 @@ class World:
         self._links[key] = up
         self._queues[a, b].clear()
         self._queues[b, a].clear()
-        for here, there in ((a, b), (b, a)):
-            if here in self.members:
+        for local, remote in ((a, b), (b, a)):
+            if local in self.members:
                 if up:
-                    self.members[here].connected(there, rejoining=self._is_rejoining(there))
+                    self.members[local].connected(remote, rejoining=self._is_rejoining(remote))
                 else:
-                    self.members[here].disconnected(there)
+                    self.members[local].disconnected(remote)
 
     def heal(self, *, without: str | None) -> None:
         """End all faults: start and connect all coordinators except `without`."""
@@ -201,7 +202,7 @@ class World:
                 self._run(target, (source, self._queues[source, target].popleft()))
 
     def round(self) -> None:
-        """All coordinators tick, and all messages arrive: a group whose machines and network are quick."""
+        """Tick all coordinators and deliver all messages, as with fast machines and a fast network."""
         self.now += ROUND_SECONDS
         self.outcome.steps += 1
         for name in sorted(self.members):
@@ -236,7 +237,7 @@ class World:
         )
 
     def may_lose(self, leader: str) -> bool:
-        """Whether the group has to go on without this leader."""
+        """Return whether the group is expected to survive the loss of this leader."""
         return True
 
     def finish(self) -> Outcome:
@@ -249,8 +250,8 @@ class World:
         outcome.term = max(int(member.raft.raftCurrentTerm) for member in self.members.values())
         for name, member in self.members.items():
             outcome.sequences[name] = list(member.applied)
-            there = set(member.applied)
-            lost = [number for number in self._acknowledged if number not in there]
+            applied = set(member.applied)
+            lost = [number for number in self._acknowledged if number not in applied]
             if lost:
                 self._violated(f"{name} lost {len(lost)} acknowledged commands, {lost[0]} first")
         return outcome
@@ -289,7 +290,7 @@ class World:
             else:
                 member.receive(*arrived)
         except ProcessDied:
-            if not dying:  # else it could send to the other one that dies
+            if not dying:  # otherwise it could send to the member that is already crashing
                 self._deliver_from(name)
             self.crash(name, power=self.prng.chance(1, 2))
             return
@@ -342,7 +343,7 @@ class World:
             self.crash(name, power=self.prng.chance(1, 2))
 
     def _is_rejoining(self, name: str) -> bool:
-        """The sequence of a member. If the member is down, it is known when the member is back."""
+        """Return whether a member is catching up after losing its disk. If it is down, use the last known value."""
         member = self.members.get(name)
         if isinstance(member, GuardedMember):
             self._rejoining[name] = member.raft.journal.rejoining
@@ -354,8 +355,8 @@ class World:
     def _pairs(self) -> list[tuple[str, str]]:
         return [(a, b) for n, a in enumerate(self.names) for b in self.names[n + 1 :]]
 
-    def _violated(self, what: str) -> None:
-        self.outcome.violations.append(f"step {self.outcome.steps}: {what}")
+    def _violated(self, description: str) -> None:
+        self.outcome.violations.append(f"step {self.outcome.steps}: {description}")
 
 
 def last(member: SimulatedMember) -> int:
@@ -370,19 +371,19 @@ def last(member: SimulatedMember) -> int:
 def simulated_library(world: World) -> Iterator[None]:
     """A context in which the library uses the world's clock and random numbers."""
     module = pysyncobj.syncobj
-    real_clock, real_dice, disabled = module.monotonicTime, module.random, logging.root.manager.disable
+    real_clock, real_random, disabled = module.monotonicTime, module.random, logging.root.manager.disable
     module.monotonicTime = lambda: world.now
     module.random = Prng(world.outcome.seed ^ 0x5EED)
     logging.disable(logging.CRITICAL)
     try:
         yield
     finally:
-        module.monotonicTime, module.random = real_clock, real_dice
+        module.monotonicTime, module.random = real_clock, real_random
         logging.disable(disabled)
 
 
 def run_schedule(seed: int, options: Options) -> Outcome:
-    """Run one schedule and judge it."""
+    """Run one schedule and check its invariants."""
     world = options.world(seed, options)
     with simulated_library(world):
         try:
@@ -393,7 +394,7 @@ def run_schedule(seed: int, options: Options) -> Outcome:
 
 
 def _trouble_a_minority(world: World) -> None:
-    """Followers hear nothing, lose the leader alone, are cut off or start again. Each such fault ends, and the term must not move."""
+    """Temporarily block, partition or crash a minority of followers, and check that the term does not change."""
     prng = world.prng
     while not world.settled():
         world.round()
@@ -407,7 +408,7 @@ def _trouble_a_minority(world: World) -> None:
             name, fault = prng.pick(followers), prng.pick(("deaf", "deaf to the leader", "cut off", "down"))
             followers.remove(name)
             faults.append(f"{name} was {fault}")
-            others = [leader] if fault == "deaf to the leader" else [each for each in world.names if each != name]
+            others = [leader] if fault == "deaf to the leader" else [peer for peer in world.names if peer != name]
             world.stalled.update((other, name) for other in others)
             if fault == "cut off":
                 world.stalled.update((name, other) for other in others)
@@ -436,16 +437,16 @@ def _run_phases(world: World) -> Outcome:
         world.step(submit=True, faults=True)
         if step % 20 == 0:
             world.check()
-    gone = None
+    crashed_leader = None
     if options.crash_leader_at_end:
         leaders = [name for name, member in world.members.items() if member.raft._isLeader()]  # noqa: SLF001
         if leaders:
-            gone = max(leaders, key=lambda name: int(world.members[name].raft.raftCurrentTerm))
-            if world.may_lose(gone):
-                world.crash(gone, power=True)
+            crashed_leader = max(leaders, key=lambda name: int(world.members[name].raft.raftCurrentTerm))
+            if world.may_lose(crashed_leader):
+                world.crash(crashed_leader, power=True)
             else:
-                gone = None
-    world.heal(without=gone)
+                crashed_leader = None
+    world.heal(without=crashed_leader)
     for step in range(HEALED_STEPS_MAX):
         world.step(submit=False, faults=False)
         if step % 100 == 99:

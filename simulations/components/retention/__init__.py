@@ -1,1 +1,1 @@
-"""A small world for retention and the collector: the real ledger and collector, with writers in place of agents."""
+"""Simulates retention: the real ledger and garbage collector, with simple writers in place of participants."""

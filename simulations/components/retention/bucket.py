@@ -1,4 +1,4 @@
-"""A store like S3. A request may fail, or fail and still arrive much later. Listings may be old, and reads wrong."""
+"""An S3-like store with faults: failed requests may still take effect later, listings are stale, reads corrupt."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ class Bucket(StoreView):
     """An `ObjectStore`.
 
     Args:
-        random: Draws the faults.
-        later: Carries a request out after a long time.
-        changed: Learns that an object was deleted or replaced.
+        random: Generates the faults.
+        later: Schedules a request to run after a long delay.
+        changed: Called with the key of each deleted or replaced object.
     """
 
     def __init__(
@@ -29,9 +29,9 @@ class Bucket(StoreView):
         self.objects: dict[str, bytes] = {}
         super().__init__(self._read, self.objects.keys)
         self.true = StoreView(self.objects.get, self.objects.keys)
-        """Without faults."""
+        """A fault-free view of the objects."""
         self.faults = 0
-        """Chances in 1,000 for each kind."""
+        """The fault rate, per 1,000 write requests. Reads and listings use other denominators."""
         self.full = False
         self._random = random
         self._later = later
@@ -42,7 +42,7 @@ class Bucket(StoreView):
         return bool(self.faults) and self._random.chance(self.faults, out_of)
 
     def get(self, key: str, *, size_max: int) -> bytes:
-        """See `ObjectStore`. Only a repack reads a whole pack, and that is rare: so it often gets wrong bytes."""
+        """Read an object. Only repacking reads entire packs, which is rare, so those reads are corrupted more often."""
         data = super().get(key, size_max=size_max)
         return data[:8] + bytes(200) + data[208:] if key.startswith("packs/") and self._fails(100) else data
 
@@ -50,21 +50,21 @@ class Bucket(StoreView):
         data = self.objects.get(key)
         if data is None or not self._fails(3000):
             return data
-        at = self._random.below(len(data))
-        return self._random.pick((None, data[:at], data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :]))
+        offset = self._random.below(len(data))
+        return self._random.pick((None, data[:offset], data[:offset] + bytes([data[offset] ^ 1]) + data[offset + 1 :]))
 
     def spoiled(self, key: str) -> StoreView:
-        """The objects, but one is changed, cut short, or another of its kind."""
+        """Return a view in which one object has a flipped bit, is truncated, or is swapped for another."""
         data = self.objects[key]
-        at, other = (
-            self._random.below(len(data)),
-            self._random.pick([each for each in self.objects if each[0] == key[0]]),
+        offset = self._random.below(len(data))
+        other = self._random.pick([name for name in self.objects if name[0] == key[0]])
+        wrong = self._random.pick(
+            (data[:offset], data[:offset] + bytes([data[offset] ^ 1]) + data[offset + 1 :], self.objects[other])
         )
-        wrong = self._random.pick((data[:at], data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :], self.objects[other]))
         return StoreView((self.objects | {key: wrong}).get, self.objects.keys)
 
     def list_sizes(self, prefix: str) -> list[tuple[str, int]]:
-        """The keys and sizes now, or those of the last listing."""
+        """List keys and sizes, occasionally returning the previous, stale listing."""
         if not self._fails(300):
             self._listed[prefix] = sorted(
                 (key, len(data)) for key, data in self.objects.items() if key.startswith(prefix)
@@ -87,11 +87,11 @@ class Bucket(StoreView):
             self.objects[key] = data
         self._changed(key)
 
-    def _request(self, operation: str, key: str, carry_out: Callable[[], object]) -> None:
+    def _request(self, operation: str, key: str, execute: Callable[[], object]) -> None:
         if self.full and operation != "delete":
             raise StoreError(operation, key, "no space", errno_name="ENOSPC")
         if self._fails():
             if self._random.chance(1, 2):
-                self._later(carry_out)
+                self._later(execute)
             raise StoreError(operation, key, "no answer", definite=False)
-        carry_out()
+        execute()

@@ -1,4 +1,7 @@
-"""Planted bugs. Each replaces a part of the product for one run."""
+"""Mutants for the retention simulation: deliberate bugs that its oracles must catch.
+
+Each patches one function of the garbage collector, the store or the log for one run.
+"""
 
 from __future__ import annotations
 
@@ -25,9 +28,11 @@ if TYPE_CHECKING:
 
 
 def _as_far_as_readable(walk: Any) -> Any:  # noqa: ANN401 - the patched function
-    def careless(*given: object, **named: object) -> Any:  # noqa: ANN401
+    """Make an epoch traversal stop silently at the first unreadable object."""
+
+    def careless(*args: object, **kwargs: object) -> Any:  # noqa: ANN401
         try:
-            yield from walk(*given, **named)
+            yield from walk(*args, **kwargs)
         except StoreError:
             return
 
@@ -35,10 +40,13 @@ def _as_far_as_readable(walk: Any) -> Any:  # noqa: ANN401 - the patched functio
 
 
 def _without(skipped: Callable[[Named], object]) -> Any:  # noqa: ANN401 - makes the patched function
-    return lambda walk: lambda *given, **named: filterfalse(skipped, walk(*given, **named))
+    """Make an epoch traversal omit the objects that match `skipped`."""
+    return lambda walk: lambda *args, **kwargs: filterfalse(skipped, walk(*args, **kwargs))
 
 
 def _named_first(create: Any) -> Any:  # noqa: ANN401 - the patched method
+    """Make a file visible under its final name before its content is written."""
+
     def hasty(self: Any, key: str, name: str, data: bytes, folder: int, *, replace: bool) -> Any:  # noqa: ANN401
         create(self, key, name, b"", folder, replace=replace)
         return create(self, key, name, data, folder, replace=True)
@@ -47,6 +55,7 @@ def _named_first(create: Any) -> Any:  # noqa: ANN401 - the patched method
 
 
 def _synced_again(sync: Any) -> Any:  # noqa: ANN401 - the patched method
+    """Retry a failed fsync without rewriting the data."""
     return lambda self, name: self.space.anew(self.where, lambda: sync(self, name))
 
 

@@ -1,4 +1,8 @@
-"""The folder store and a log, on disks whose calls fail and that lose power. Each function raises `Violation`."""
+"""Crash-consistency checks of the filesystem store and the log, under I/O errors and power loss.
+
+The log has several parts (turns, effects and inputs), each with its own record numbers. A `Stretch` is a run of one
+part's records; with ``anew`` it replaces all earlier ones. Failed checks raise `Violation` with the invariant's id.
+"""
 
 from __future__ import annotations
 
@@ -29,61 +33,61 @@ _IDENTITY = LogIdentity("sim", "p1")
 
 
 def publish(random: Prng) -> None:
-    """I13: before each system call of a put and of a repack, a reader finds a whole object or none, also after a power cut."""
+    """Check I13: throughout a put or repack, a reader sees a complete object or none, even after a power cut."""
     disk, key = SimulatedDisk(), "packs/aa/one"
     store = FilesystemStore("/store", ClusterName("sim"), system=disk)
     store.check_openable(writable=True)
-    whole: set[bytes | None] = {None}
+    allowed: set[bytes | None] = {None}
 
     def look(call: str) -> int:
         for when, seen in (("", disk), (" and a power cut", disk.image(random))):
-            if (found := seen.find(f"sim/{key}")) not in whole:
+            if (found := seen.find(f"sim/{key}")) not in allowed:
                 raise Violation("I13", f"before {call}{when}, a reader finds {found!r}")
         return random.pick(_FAULTS) if call in {"write", "sync", "link", "rename"} and random.chance(1, 10) else 0
 
     disk.trouble = look
     for write, data in ((store.put, b"live and dead chunks"), (store.replace, b"live chunks")):
-        whole.add(data)
+        allowed.add(data)
         with suppress(StoreError):
             write(key, data)
-            whole.intersection_update({data})
+            allowed.intersection_update({data})
     look("the end")
 
 
 class _History:
-    """What was written to a log, in order, and what may be gone."""
+    """A model of the log: the batches written, in order, and which records may be missing."""
 
     def __init__(self) -> None:
         self.batches: list[dict[PartName, Stretch]] = []
         self.durable = self.written = 0
-        """So many batches were acknowledged, and so many outlive the process."""
+        """`durable` batches survive a power loss; `written` batches survive a process crash."""
         self.needed = dict.fromkeys(PartName, 0)
-        """By part: records from this number on were never dropped."""
+        """Part -> the first record number that was never dropped."""
 
     def records(self, part: PartName, batches: int | None = None) -> dict[int, bytes]:
-        """A part's records after so many batches, by number."""
-        found: dict[int, bytes] = {}
-        for run in (each[part] for each in self.batches[:batches] if part in each):
-            found = {} if run.anew else found
-            found[run.first] = run.data
-        return found
+        """Return a part's records, by number, after the first `batches` batches."""
+        records: dict[int, bytes] = {}
+        for run in (batch[part] for batch in self.batches[:batches] if part in batch):
+            records = {} if run.anew else records
+            records[run.first] = run.data
+        return records
 
-    def check(self, home: LogFiles, invariant: str) -> None:
-        """The log must be the same prefix for all parts, with all that was promised. It becomes the history."""
+    def check(self, backend: LogFiles, invariant: str) -> None:
+        """Check that all parts hold the same prefix, including every promised batch. Truncate the model to it."""
         found = {
             part: {
                 number: msgspec.msgpack.encode(record)
-                for batch in home.read(part, home.extent(part).first - 1)
+                for batch in backend.read(part, backend.extent(part).first - 1)
                 for number, record in enumerate(msgspec.msgpack.decode(batch.body), batch.first)
             }
             for part in PartName
         }
         for count in range(self.written, len(self.batches) + 1):
-            if all(self._fits(part, count, found[part], home.extent(part).next) for part in PartName):
+            if all(self._fits(part, count, found[part], backend.extent(part).next) for part in PartName):
                 del self.batches[count:]
                 self.durable = self.written = count
                 return
-        raise Violation(invariant, f"{self.written} batches were promised, and fewer records or others come back")
+        raise Violation(invariant, f"{self.written} batches were promised, but records are missing or different")
 
     def _fits(self, part: PartName, count: int, found: dict[int, bytes], end: int) -> bool:
         records = self.records(part, count)
@@ -92,16 +96,16 @@ class _History:
 
 
 def log(random: Prng, counts: Counter[str]) -> None:
-    """I17: a log gives back all that it has acknowledged and not dropped. I18: also if an fsync has failed, and it has gone on."""
+    """Check that a log returns every acknowledged, undropped record (I17), even after a failed fsync (I18)."""
     files = SimulatedFiles(random)
     files.space.may_wait, files.space.pause_seconds = True, 0
     history, invariant = _History(), "I17"
     for session in range(1, 6):
         size = random.pick((500, 2_000, 50_000))
-        home = LogFiles(files, _IDENTITY, segment_bytes=size, input_bytes=random.pick((4_000, 1 << 20)), now=int)
+        backend = LogFiles(files, _IDENTITY, segment_bytes=size, input_bytes=random.pick((4_000, 1 << 20)), now=int)
         try:
-            home.begin(Life(1, session))
-            history.check(home, invariant)
+            backend.begin(Life(1, session))
+            history.check(backend, invariant)
         except CorruptLog as error:
             raise Violation(invariant, f"nothing has damaged the log, but: {error}") from error
         invariant = "I17"
@@ -113,7 +117,8 @@ def log(random: Prng, counts: Counter[str]) -> None:
                     counts["failed fsyncs"] += 1
                 elif random.chance(1, 8):
                     files.fail_next_append = random.pick(_FAULTS)
-                (_drop if random.chance(1, 4) else _write)(home, history, random)
+                operation = _drop if random.chance(1, 4) else _write
+                operation(backend, history, random)
         files.die_at, files.fail_next_sync, files.fail_next_append = None, 0, 0
         if invariant == "I18" or random.chance(2, 3):
             history.written = history.durable
@@ -121,21 +126,21 @@ def log(random: Prng, counts: Counter[str]) -> None:
                 files.lose_power()
 
 
-def _write(home: LogFiles, history: _History, random: Prng) -> None:
+def _write(backend: LogFiles, history: _History, random: Prng) -> None:
     runs = {}
     for part in [part for part in PartName if random.chance(1, 2)]:
         data = msgspec.msgpack.encode(f"{random.below(1 << 30)} " * random.between(1, 60))
         runs[part] = Stretch(max(history.records(part), default=0) + 1, 1, data, anew=random.chance(1, 12))
     history.batches.append(runs)
     sync = random.chance(2, 3)
-    home.write(runs, sync=sync)
+    backend.write(runs, sync=sync)
     history.written = len(history.batches)
     history.durable = history.written if sync else history.durable
 
 
-def _drop(home: LogFiles, history: _History, random: Prng) -> None:
+def _drop(backend: LogFiles, history: _History, random: Prng) -> None:
     part = random.pick(list(PartName))
-    before = random.below(home.extent(part).next + 1)
+    before = random.below(backend.extent(part).next + 1)
     history.needed[part] = max(history.needed[part], before)
     with suppress(StoreError):
-        home.drop(part, before)
+        backend.drop(part, before)

@@ -1,4 +1,9 @@
-"""The oracles. They know from the writers what each epoch names, and never ask the collector."""
+"""The retention oracle: checks that retained epochs stay intact, and that everything else is eventually deleted.
+
+It learns which objects each epoch references from the simulated writers, independently of the garbage collector. A
+`Part` is one writer's share of an epoch, and a pack is a file of chunks. An epoch is *retired* when the ledger releases
+it for deletion. Ids such as I12 (safety) and L6 (liveness) name the checked invariants.
+"""
 
 from __future__ import annotations
 
@@ -21,19 +26,19 @@ HOUR = 3_600_000_000_000
 
 
 class Judge:
-    """Judges one world."""
+    """The oracle of one run."""
 
     def __init__(self, ledger: Ledger, objects: dict[str, bytes]) -> None:
         self._state = ledger.state
         self._objects = objects
         self._lineage = ledger.lineage
         self.parts: dict[int, list[Part]] = {}
-        """Of epochs that are committed and not retired."""
+        """Epoch -> its writers' parts, for committed epochs that are not retired."""
         self.keys: dict[int, set[str]] = {}
         self._started: dict[int, int] = {}
 
     def committed(self, epoch: int, parts: list[Part], own: Iterable[str]) -> None:
-        """I12: all that it names is there. `own` has the keys of its manifest and member table."""
+        """I12: every object of a committed epoch exists. `own` holds the keys of its manifest and member table."""
         self.parts[epoch], self._started[epoch] = parts, self._state.epochs[epoch].started_at
         packs = (pack_key(ref.pack) for part in parts for ref in part.refs)
         self.keys[epoch] = {*own, *(snapshot_key(name) for part in parts for name in part.objects), *packs}
@@ -46,9 +51,9 @@ class Judge:
                 self.demand_whole(epoch, "I15")
 
     def demand_whole(self, epoch: int, invariant: str) -> None:
-        """The epoch gives the values that its writers had."""
+        """Check that the store still holds every value that the epoch's writers saved."""
         if epoch not in self.parts:
-            raise Violation(invariant, f"epoch {epoch} is retired, and used")
+            raise Violation(invariant, f"epoch {epoch} is used after it was retired")
         if missing := self.keys[epoch] - self._objects.keys():
             raise Violation(invariant, f"epoch {epoch} has lost {min(missing)}")
         packs: dict[str, PackReader] = {}
@@ -61,32 +66,33 @@ class Judge:
                     raise Violation(invariant, f"epoch {epoch} has lost chunk {ref.digest}")
 
     def reads_right(self, epoch: int, store: ObjectStore) -> bool:
-        """I16: the product's readers give the writers' values, or refuse. Returns False if they refuse."""
+        """I16: the real readers return the saved values or raise an error. Return False if they raise."""
         try:
             stored = StoredEpoch(store, read_outline(store, epoch, expected=self._state.epochs[epoch].manifest))
             reader = ChunkReader(store)
             for name, part in zip(stored.rows, self.parts[epoch], strict=True):
-                if (
-                    tuple(reader.read(ref) for agent in stored.snapshot(name).agents for ref in agent.mailbox)
-                    != part.values
-                ):
-                    raise Violation("I16", f"epoch {epoch} gives {name} values that it did not have")
+                values = tuple(reader.read(ref) for agent in stored.snapshot(name).agents for ref in agent.mailbox)
+                if values != part.values:
+                    raise Violation("I16", f"epoch {epoch} returns values that {name} did not save")
         except SnapshotError:
             return False
         return True
 
     def _promised(self) -> set[int]:
         rules, epochs = self._state.retention_in_force, sorted(self.parts)
-        found = {*epochs[-max(2, rules.keep_last) :], *(each.epoch for each in self._state.savepoints.values())}
+        promised = {
+            *epochs[-max(2, rules.keep_last) :],
+            *(savepoint.epoch for savepoint in self._state.savepoints.values()),
+        }
         for count, length in ((rules.keep_hourly, HOUR), (rules.keep_daily, 24 * HOUR)):
             last_of = {self._started[epoch] // length: epoch for epoch in epochs}
-            found.update(sorted(last_of.values(), reverse=True)[:count])
-        # An epoch that repeats all snapshots is no second chance, so the newest other one stays, too.
-        line = [epoch for epoch in epochs if self._lineage.descends_from(epoch)]
-        names = {epoch: [part.snapshot for part in self.parts[epoch]] for epoch in line}
-        found.update([epoch for epoch in line if names[epoch] != names[line[-1]]][-1:])
+            promised.update(sorted(last_of.values(), reverse=True)[:count])
+        # An epoch with identical snapshots is no fallback after corruption, so the newest different one is kept too.
+        ancestors = [epoch for epoch in epochs if self._lineage.descends_from(epoch)]
+        names = {epoch: [part.snapshot for part in self.parts[epoch]] for epoch in ancestors}
+        promised.update([epoch for epoch in ancestors if names[epoch] != names[ancestors[-1]]][-1:])
         since = max(self._started.values(), default=0) - rules.keep_within_ms * 1_000_000
-        return found | {epoch for epoch in epochs if self._started[epoch] > since}
+        return promised | {epoch for epoch in epochs if self._started[epoch] > since}
 
     def retired(self) -> None:
         """I14: the ledger keeps what the rules promise."""
@@ -95,11 +101,11 @@ class Judge:
             record = self._state.epochs.get(epoch)
             if record is None or record.retired:
                 if epoch in promised:
-                    raise Violation("I14", f"epoch {epoch} is given up against {self._state.retention}")
+                    raise Violation("I14", f"epoch {epoch} was retired in violation of {self._state.retention}")
                 del self.parts[epoch], self.keys[epoch], self._started[epoch]
 
     def demand_few(self, spare: int) -> None:
-        """L6: only so many manifests are there that nobody was promised."""
+        """L6: the store holds at most `spare` more manifests than the retention rules require."""
         stored = sum(key.startswith("epochs/") for key in self._objects)
         if stored > len(self._promised()) + spare:
             raise LivenessViolation("L6", f"{stored} epochs are stored, and the rules keep {len(self._promised())}")
@@ -113,7 +119,7 @@ class Judge:
             for ref in (ref for part in parts for ref in part.refs):
                 live.setdefault(pack_key(ref.pack), set()).add(ref.digest)
         if garbage := set(self._objects).difference(*self.keys.values()):
-            raise LivenessViolation("L6", f"nobody names {min(garbage)}, and it stays")
+            raise LivenessViolation("L6", f"{min(garbage)} is unreferenced but was not deleted")
         for key, chunks in live.items():
             if len(PackReader.from_bytes(self._objects[key]).entries) >= 3 * len(chunks) + 2:
-                raise LivenessViolation("L6", f"{key} is mostly dead, and stays")
+                raise LivenessViolation("L6", f"{key} is mostly garbage but was not repacked")

@@ -1,4 +1,7 @@
-"""A leader's process, reduced to its collector. It may be killed or put to sleep between any two requests to the store."""
+"""A simulated leader that runs only the garbage collector. It may be killed or paused between any two store requests.
+
+Jobs are generators that yield how long to wait, in virtual nanoseconds.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ if TYPE_CHECKING:
 
 
 class LeaderProcess:
-    """Leads from its start. Once it is deposed, it sees the ledger as it was then."""
+    """Becomes leader when it is created. Once deposed, it keeps a stale copy of the ledger."""
 
     def __init__(self, world: StorageWorld) -> None:
         self._world = world
@@ -36,13 +39,13 @@ class LeaderProcess:
         self._leads = self.alive = True
 
     def sleep(self, until: int) -> None:
-        """Another one takes over, and this one does not notice."""
+        """Pause until `until` with a frozen copy of the ledger, unaware that another leader takes over."""
         self._wakes_at = until
         self._context.ledger = Ledger("sim")
         self._context.ledger.load(self._world.ledger.dump())
 
     def step(self) -> None:
-        """Let the machine act, and carry out its effects."""
+        """Advance the collector's state machine, and execute its effects."""
         world = self._world
         if self._leads and self.alive and world.now >= self._wakes_at:
             self.collector.keep(Instant(world.now))
@@ -69,8 +72,8 @@ class LeaderProcess:
             world.counts["jobs that slept"] += 1
             yield self._wakes_at - world.now
 
-    def _run(self, order: RunJob) -> Iterator[int]:
-        steps = self._work.steps(order.job)
+    def _run(self, command: RunJob) -> Iterator[int]:
+        steps = self._work.steps(command.job)
         while True:
             yield from self._pause()
             if not self.alive:
@@ -79,7 +82,7 @@ class LeaderProcess:
             try:
                 next(steps)
             except StopIteration as end:
-                self.collector.job_ended(JobEnded(number=order.number, outcome=end.value), Instant(self._world.now))
+                self.collector.job_ended(JobEnded(number=command.number, outcome=end.value), Instant(self._world.now))
                 self.step()
                 return
 

@@ -1,4 +1,4 @@
-"""One seed, or a month."""
+"""Entry points of the retention simulation: one short seeded run, or a simulated month."""
 
 from __future__ import annotations
 
@@ -22,16 +22,16 @@ INTERVALS = 18
 
 
 class Outcome(NamedTuple):
-    """What became of one seed."""
+    """The result of one seed."""
 
     seed: int
     violation: str
-    """"": none."""
+    """The violation's description, or empty if the run passed."""
     counts: Counter[str]
 
 
 class Day(NamedTuple):
-    """What there is at the end of a day."""
+    """Storage usage at the end of a simulated day."""
 
     epochs: int
     kept: int
@@ -41,12 +41,12 @@ class Day(NamedTuple):
 
 
 def run_seed(seed: int, bug: str = "") -> Outcome:
-    """Run one world, perhaps with a planted bug."""
+    """Run one seed, optionally with the mutant named by `bug`."""
     patcher, world = Patcher(), StorageWorld(seed)
     disk_space.log.disabled = True
     try:
         if seed % 2:
-            # Packs are small here. Only a large one is read by its index, which a repack can put out of date.
+            # Only large packs are read through their index, which a repack can make stale. Lower the threshold.
             patcher.method(packs, "READ_AHEAD_BYTES", lambda _: 128)
         if bug:
             patcher.method(*BUGS[bug])

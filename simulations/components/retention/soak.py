@@ -1,4 +1,7 @@
-"""Real processes with ten epochs a second: memory, descriptors, threads and files must stay flat. Needs Linux's /proc."""
+"""Soak test of real processes at ten epochs a second. Requires Linux's /proc.
+
+Memory, file descriptors, threads and disk usage must level off. The run is divided into `PARTS` equal periods.
+"""
 
 from __future__ import annotations
 
@@ -20,14 +23,14 @@ if TYPE_CHECKING:
 
 PARTS: Final = 5
 SAMPLES: Final = 24
-"""For each part. Most figures saw up and down, so a part has their peaks."""
+"""Samples per period. Most metrics follow a sawtooth, so periods are compared by their peaks."""
 _NAMES: Final = ("left", "right")
 _GROWTH_MAX: Final = 1.25
-"""From the third part to the last. The bounded lists fill in the first two; what never stops growing gains two thirds."""
+"""Allowed growth from the third period to the last. Bounded lists fill in the first two; a linear leak adds 67%."""
 
 
-async def soak(folder: Path, seconds: float, say: Callable[[str], None]) -> list[str]:
-    """Run in an empty folder. Returns what is wrong."""
+async def soak(folder: Path, seconds: float, report: Callable[[str], None]) -> list[str]:
+    """Run the soak test in an empty folder, and return the problems found."""
     cluster, peaks = LocalCluster(folder, name="soak"), []
     cluster.prepare({"interval_ms": 100, "pause_ms": 0, "durability": "turn"})
     try:
@@ -43,36 +46,37 @@ async def soak(folder: Path, seconds: float, say: Callable[[str], None]) -> list
             for _ in range(SAMPLES):
                 await cluster.work_for(seconds / PARTS / SAMPLES)
                 samples.append(await _sample(cluster))
-            peaks.append({name: max(each[name] for each in samples) for name in samples[0]})
+            peaks.append({name: max(sample[name] for sample in samples) for name in samples[0]})
             epochs = (await cluster.call("GET", "/v1/status"))["epochs"]
             figures = ", ".join(f"{name} {count:,}" for name, count in peaks[-1].items())
-            say(
-                f"{part * seconds / PARTS:.0f} s: committed {epochs['committed']:,}, aborted {epochs['aborted']}, {figures}"
+            report(
+                f"{part * seconds / PARTS:.0f} s: committed {epochs['committed']:,}, "
+                f"aborted {epochs['aborted']}, {figures}"
             )
     finally:
         await cluster.stop()
-    grown = [name for name, last in peaks[-1].items() if last > _GROWTH_MAX * max(each[name] for each in peaks[:3])]
+    grown = [name for name, last in peaks[-1].items() if last > _GROWTH_MAX * max(peak[name] for peak in peaks[:3])]
     store = open_store(cluster.store, cluster_name(cluster.name))
     damaged = [epoch for epoch in committed_epochs(store) if not verify_epoch(store, epoch, cluster.keys).ok]
     return [*(f"not flat: {name}" for name in grown), *(f"epoch {epoch} is damaged" for epoch in damaged)]
 
 
 async def _sample(cluster: LocalCluster) -> dict[str, int]:
-    found = {"steps": 0, "tokens": 0}
+    metrics = {"steps": 0, "tokens": 0}
     for name, child in cluster.participants.items():
         await child.write_line("")
-        found["steps"] += json.loads(await child.read_line())["effects"]
+        metrics["steps"] += json.loads(await child.read_line())["effects"]
         with closing(sqlite3.connect(cluster.folder / f"{name}.jsonl.cleancut")) as index:
             if index.execute("SELECT 1 FROM sqlite_master WHERE name = 'cleancut_outputs'").fetchone():
-                found["tokens"] += index.execute("SELECT count(*) FROM cleancut_outputs").fetchone()[0]
-    coordinators = [each.child for each in cluster.coordinators if each.child is not None]
+                metrics["tokens"] += index.execute("SELECT count(*) FROM cleancut_outputs").fetchone()[0]
+    coordinators = [coordinator.child for coordinator in cluster.coordinators if coordinator.child is not None]
     for role, processes in (("coordinator", coordinators), ("participant", list(cluster.participants.values()))):
-        figures = zip(*(_process(each.pid) for each in processes), strict=True)
-        found.update(zip((f"{role} MB", f"{role} descriptors", f"{role} threads"), map(max, figures), strict=True))
+        figures = zip(*(_process(process.pid) for process in processes), strict=True)
+        metrics.update(zip((f"{role} MB", f"{role} descriptors", f"{role} threads"), map(max, figures), strict=True))
     for name, pattern in (("store", "store/**/*"), ("local", "local/**/*"), ("journal", "**/raft/*")):
         sizes = _sizes(cluster.folder, pattern)
-        found |= {f"{name} files": len(sizes), f"{name} kB": sum(sizes) // 1000}
-    return found
+        metrics |= {f"{name} files": len(sizes), f"{name} kB": sum(sizes) // 1000}
+    return metrics
 
 
 def _process(pid: int) -> tuple[int, int, int]:

@@ -1,4 +1,7 @@
-"""A participant of the soak: ``python -m simulations.components.retention.soak_program FOLDER ME OTHER``. Input, steps and outputs never stop."""
+"""A participant of the retention soak test, which continuously produces inputs, steps and outputs.
+
+Usage: ``python -m simulations.components.retention.soak_program FOLDER ME OTHER``.
+"""
 
 import asyncio
 import itertools
@@ -14,7 +17,7 @@ from participant.sinks import FileSink
 
 @dataclass
 class Note:
-    """Passed on once."""
+    """A message that is forwarded once, to the agent `to`."""
 
     number: int
     text: str
@@ -28,7 +31,7 @@ class Clerk(Agent, kind="clerk"):
 
     @handler
     async def on_note(self, ctx: Context, note: Note) -> None:
-        """Pass it on, or file it."""
+        """Forward the note, or store it if it has already been forwarded."""
         if note.to:
             ctx.send(note.to, Note(note.number, note.text))
         else:
@@ -47,7 +50,7 @@ async def _feed(participant: Participant, me: str, other: str) -> None:
 
 
 async def main(folder: str, me: str, other: str) -> None:
-    """Work until the input ends. Each line of it asks for the statistics."""
+    """Run until stdin closes, printing statistics for each line read from it."""
     sink = FileSink("filed", Path(folder, f"{me}.jsonl"))
     async with Participant(Clerk(me), folder=folder, id=me, durability="turn", sinks=[sink]) as participant:
         await participant.wait_member()

@@ -1,4 +1,4 @@
-"""Many days of steps in one local effect ledger, as fast as it takes them; then a start, and the restore of the oldest epoch."""
+"""Scale test of a local effect ledger: records days' worth of steps, restarts, and restores the oldest epoch."""
 
 from __future__ import annotations
 
@@ -28,13 +28,27 @@ def _entry(number: int) -> Entry:
     key = message if number % 10 == 0 else b""
     token = effect_token(ClusterIdentity("shop"), agent, message, Kind.STEP, "charge", 0, key)
     return Entry(
-        token, Kind.STEP, agent, message, "charge", 0, intent_digest(message), f"('order {number}', 500)", b"", "p1", 1, 1,
-        message[8:], time.time_ns(), key=key, after=1 + number // _PER_EPOCH,
-    )  # fmt: skip
+        token,
+        Kind.STEP,
+        agent,
+        message,
+        "charge",
+        0,
+        intent_digest(message),
+        f"('order {number}', 500)",
+        b"",
+        "p1",
+        1,
+        1,
+        message[8:],
+        time.time_ns(),
+        key=key,
+        after=1 + number // _PER_EPOCH,
+    )
 
 
 def _size(folder: Path) -> int:
-    return sum(each.stat().st_size for each in folder.rglob("*"))
+    return sum(path.stat().st_size for path in folder.rglob("*"))
 
 
 async def run(folder: Path, count: int, say: Callable[[str], None]) -> None:

@@ -1,4 +1,8 @@
-"""Epochs, rollbacks, an operator and faults around the collector. Each is a generator that yields how long it waits."""
+"""Simulates epochs, rollbacks, operator actions and faults around the real ledger and garbage collector.
+
+Each activity is a generator that yields how long to wait, in virtual nanoseconds. A `Writer` plays a participant, and
+a `Part` is its share of one epoch. The oracle checks every commit and deletion.
+"""
 
 from __future__ import annotations
 
@@ -37,14 +41,14 @@ if TYPE_CHECKING:
 
 _KEYS = ClusterKeys.from_secret(bytes(range(32)))
 _LATE = 12
-"""A request arrives, and a leader wakes, at most so many intervals late."""
+"""The maximum delay of a late request or a paused leader, in epoch intervals."""
 
 
 class StorageWorld:
-    """One world.
+    """One run of the retention simulation.
 
     Args:
-        seed: Draws all of it.
+        seed: Determines the configuration and all faults.
         soak_interval: For a long run with the default rules and rare faults: nanoseconds between epochs.
     """
 
@@ -70,7 +74,7 @@ class StorageWorld:
         self.bucket = Bucket(random, lambda request: self.after(self._late(), request), self._changed)
         self.bucket.faults = 1 if self._soaks else random.pick((0, 5, 30))
         self._reader = ChunkReader(self.bucket.true)
-        """It keeps the indexes of packs for the whole run."""
+        """Caches pack indexes for the entire run, so that repacking can make them stale."""
         self.judge = Judge(self.ledger, self.bucket.objects)
         self.leader = LeaderProcess(self)
         self.apply(commands.IdentifyCommand(identity="0" * 32))
@@ -88,11 +92,11 @@ class StorageWorld:
     # --- time ---------------------------------------------------------------------------------------------------------
 
     def after(self, delay: int, action: Callable[[], object]) -> None:
-        """Do something later."""
+        """Schedule an action after `delay` ns."""
         heapq.heappush(self._queue, (self.now + delay, next(self._numbers), action))
 
     def spawn(self, process: Iterator[int]) -> None:
-        """Run a generator to its next wait, and go on after that."""
+        """Run a generator to its next wait, and schedule its continuation."""
         delay = next(process, None)
         if delay is not None:
             self.after(delay, partial(self.spawn, process))
@@ -135,7 +139,7 @@ class StorageWorld:
             self._wait(self.interval)
 
     def finish(self) -> None:
-        """End all faults. The store must get clean: on request as the dry run says, or by itself, even if it is full."""
+        """End all faults, and check that garbage is collected, on request or automatically, even in a full store."""
         self._faulty, self.bucket.faults = False, 0
         self._wait(max(0, self._late_until - self.now) + 2 * self.interval)
         self.run(2)
@@ -167,10 +171,10 @@ class StorageWorld:
         self._wait(self.interval // 20)
         if "real" not in self.answers:
             raise LivenessViolation("L9", "a request for a collection gets no answer")
-        told, now = self.answers["dry"], self.bucket.objects
-        freed = {key: lost for key, data in before.items() if (lost := len(data) - len(now.get(key, b"")))}
-        if freed != told["objects"] | told["repacked"]:
-            raise Violation("I15", f"the dry run said {told}, and this went: {freed}")
+        predicted, after = self.answers["dry"], self.bucket.objects
+        freed = {key: lost for key, data in before.items() if (lost := len(data) - len(after.get(key, b"")))}
+        if freed != predicted["objects"] | predicted["repacked"]:
+            raise Violation("I15", f"the dry run predicted {predicted}, but the collection freed {freed}")
 
     # --- epochs -------------------------------------------------------------------------------------------------------
 
@@ -192,8 +196,8 @@ class StorageWorld:
             self.apply(commands.AbortCommand(epoch=record.epoch, phase="upload", cause=""))
         self.counts[f"epochs {record.state}"] += 1
         for writer, part in zip(self._writers, parts, strict=True):
-            hears = not self._faulty or self._random.chance(2, 3)
-            writer.ended(record.epoch, part if record.kept and hears else None)
+            notified = not self._faulty or self._random.chance(2, 3)
+            writer.ended(record.epoch, part if record.kept and notified else None)
             self.leader.collector.bases[writer.session] = writer.base
         self.leader.step()
 
@@ -228,9 +232,16 @@ class StorageWorld:
         while record.open and self.ledger.epochs.open()[0] is not record:
             yield self.interval // 3
         manifest = Manifest(
-            cluster="sim", epoch=epoch, incarnation=incarnation, topology=1, started_at=record.started_at,
-            members=rows, channels=(), packs=(), merkle_root=digest(b""),
-        )  # fmt: skip
+            cluster="sim",
+            epoch=epoch,
+            incarnation=incarnation,
+            topology=1,
+            started_at=record.started_at,
+            members=rows,
+            channels=(),
+            packs=(),
+            merkle_root=digest(b""),
+        )
         layered, previous = epoch >= self._layered_from, self.ledger.state.sealed_manifest
         data = sign_outline(manifest, _KEYS) if layered else encode_manifest(manifest)
         own = {snapshot_key(digest(table)): table} if layered and (table := member_table(rows)) else {}
@@ -247,7 +258,7 @@ class StorageWorld:
     # --- faults and the operator --------------------------------------------------------------------------------------
 
     def tempt(self, leader: LeaderProcess) -> None:
-        """A leader is about to change the store, which is the worst moment to lose it."""
+        """Randomly replace a leader that is about to modify the store, which is the worst moment to lose it."""
         if self._faulty and leader is self.leader and self._random.chance(1, 200 if self._soaks else 8):
             self.after(self.delay(), self._new_leader)
 
@@ -287,8 +298,8 @@ class StorageWorld:
             except StoreError as error:
                 raise Violation("I14", f"the restore of epoch {epoch} fails: {error}") from error
         notes = (
-            commands.RestoredNote(participant=each.name, session=each.session, state=digest(b""))
-            for each in self._writers
+            commands.RestoredNote(participant=writer.name, session=writer.session, state=digest(b""))
+            for writer in self._writers
         )
         self.apply(commands.RestoredCommand(incarnation=incarnation, restored=tuple(notes)))
 

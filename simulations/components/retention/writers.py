@@ -1,4 +1,7 @@
-"""Stands for a participant: a few values that change, written as real packs and local snapshots."""
+"""A fake participant for the retention simulation: a few changing values, written as real packs and local snapshots.
+
+A pack is a file of content-addressed chunks. A layered snapshot stores its table of agents as incremental layers.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,7 @@ if TYPE_CHECKING:
 
 _T = TypeVar("_T")
 _PER_AGENT = 5
-"""So many values make a record that is patched. Two agents make a table of several layers."""
+"""Values per agent: enough that its record is stored as a patch. Two agents give a table with several layers."""
 
 
 class Part(NamedTuple):
@@ -41,7 +44,7 @@ class Part(NamedTuple):
 
 
 class Writer:
-    """Names the chunks of the last committed epoch that it has heard of. Values often return to what they were."""
+    """Writes incremental snapshots based on the last commit that it was notified of. Old values often recur."""
 
     def __init__(self, name: str, session: int, random: Prng) -> None:
         self.name = name
@@ -49,7 +52,7 @@ class Writer:
         self.open: dict[int, int] = {}
         """Open epoch -> the one that it builds on."""
         self._random = random
-        self._values = [self._draw(place) for place in range(random.pick((5, 9, 9)))]
+        self._values = [self._draw(index) for index in range(random.pick((5, 9, 9)))]
         self._heard = 0
         self._part = Part("", (), ())
 
@@ -57,14 +60,14 @@ class Writer:
     def base(self) -> int:
         return min([self._heard, *self.open.values()])
 
-    def _draw(self, place: int) -> bytes:
-        return blake3(f"{self.name} {place} {self._random.below(2)}".encode()).digest(60)
+    def _draw(self, index: int) -> bytes:
+        return blake3(f"{self.name} {index} {self._random.below(2)}".encode()).digest(60)
 
     def cut(self, epoch: int, *, layered: bool, idle: bool) -> tuple[Part, dict[str, bytes]]:
         """Change some values. Returns the part, and its new objects."""
         for _ in range(0 if idle else self._random.pick((0, 2, 2, 15))):
-            place = self._random.below(1 + self._random.below(len(self._values)))
-            self._values[place] = self._draw(place)
+            index = self._random.below(1 + self._random.below(len(self._values)))
+            self._values[index] = self._draw(index)
         self.open[epoch] = self._heard
         if self._part.table.layers and self._part.values == tuple(self._values):
             return self._part, {}
@@ -79,13 +82,20 @@ class Writer:
             known.update((entry.digest, ChunkRef(entry.digest, pack, entry.bytes)) for entry in entries)
         refs = tuple(known[name] for name in names)
         agents = tuple(
-            AgentSnapshot(id=f"a/{self.name}-{at}", mailbox=refs[at : at + _PER_AGENT])
-            for at in range(0, len(refs), _PER_AGENT)
+            AgentSnapshot(id=f"a/{self.name}-{start}", mailbox=refs[start : start + _PER_AGENT])
+            for start in range(0, len(refs), _PER_AGENT)
         )
         snapshot = LocalSnapshot(
-            cluster="sim", participant=self.name, incarnation=1, session=self.session, epoch=epoch, topology=1,
-            agents=agents, outgoing=(), incoming=(),
-        )  # fmt: skip
+            cluster="sim",
+            participant=self.name,
+            incarnation=1,
+            session=self.session,
+            epoch=epoch,
+            topology=1,
+            agents=agents,
+            outgoing=(),
+            incoming=(),
+        )
         if not layered:
             data = encode_local_snapshot(snapshot)
             return Part(digest(data), tuple(self._values), refs), objects | {snapshot_key(digest(data)): data}
@@ -99,12 +109,12 @@ class Writer:
         return Part(written.name, tuple(self._values), refs, table), objects
 
     def ended(self, epoch: int, committed: Part | None) -> None:
-        """It hears of the end of an epoch."""
+        """Handle the end of an epoch. `committed` is None if it aborted or the notification was lost."""
         if self.open.pop(epoch, None) is not None and committed and epoch > self._heard:
             self._heard, self._part = epoch, committed
 
     def restore(self, epoch: int, part: Part) -> None:
-        """Go back. Later epochs name this one's chunks, as those of sleeping agents do."""
+        """Roll back to an epoch. Later epochs reference its chunks, as they would for sleeping agents."""
         self.open.clear()
         self._heard, self._part, self._values = epoch, part._replace(table=Table()), list(part.values)
 

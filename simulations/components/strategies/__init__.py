@@ -1,1 +1,1 @@
-"""Ways of checkpointing side by side, on the same traffic and failures. See `docs/reference/strategies.md`."""
+"""Compares checkpointing strategies on the same traffic and failures. See `docs/reference/strategies.md`."""

@@ -1,4 +1,4 @@
-"""Planted bugs, by which the oracles are judged. Each takes the place of the strategy from which it derives."""
+"""Mutants: deliberately broken checkpointing strategies that the oracle must catch. Each replaces its base class."""
 
 from __future__ import annotations
 
@@ -31,23 +31,27 @@ class _ForcedForgotten(Bcs):
 
 
 class _ClockIgnored(Hmnr):
-    def _lowers_clock(self, told: Knowledge) -> bool:
+    def _lowers_clock(self, piggyback: Knowledge) -> bool:
         return False
 
 
 class _CycleIgnored(Hmnr):
-    def _closes_cycle(self, told: Knowledge) -> bool:
+    def _closes_cycle(self, piggyback: Knowledge) -> bool:
         return False
 
 
 class _OrphanTaken(Uncoordinated):
     @staticmethod
     def _search(states: Sequence[Sequence[State]]) -> list[int]:
-        return [len(own) - 1 for own in states]
+        return [len(history) - 1 for history in states]
 
 
 def _one_older(remains: Sequence[Remains]) -> list[Remains]:
-    return [own if own.memory else own._replace(checkpoints=own.checkpoints[:-1] or own.checkpoints) for own in remains]
+    """Hide the failed participant's newest checkpoint, unless it is the only one."""
+    return [
+        node if node.memory else node._replace(checkpoints=node.checkpoints[:-1] or node.checkpoints)
+        for node in remains
+    ]
 
 
 class _LineTooOld(Uncoordinated):
@@ -64,7 +68,7 @@ class _EpochTooOld(Aligned):
 
 class _NeverBlocks(Aligned):
     def step(self, event: Event, now: float) -> Effects:
-        return tuple(each for each in super().step(event, now) if not isinstance(each, Block))
+        return tuple(effect for effect in super().step(event, now) if not isinstance(effect, Block))
 
 
 class _ChannelsDropped(ChandyLamport):
@@ -90,7 +94,7 @@ class _SentBeforeSync(Logged):
 class _ReplayedBackwards(Logged):
     @classmethod
     def recover(cls, remains: Sequence[Remains]) -> Plan:
-        return super().recover([own._replace(log=own.log[::-1]) for own in remains])
+        return super().recover([node._replace(log=node.log[::-1]) for node in remains])
 
 
 BUGS: Final[dict[str, type[Machine]]] = {

@@ -24,18 +24,20 @@ if TYPE_CHECKING:
     from simulations.components.strategies.runs import Comparison
 
 _EPILOG: Final = (
-    "Exit codes: 0 done, 4 an oracle objects or an epoch is damaged, 70 the simulator raised; 2 wrong usage, 3 no such epoch, "
-    "5 no Dask scheduler, 6 refused, 130 interrupted."
+    "Exit codes: 0 done, 4 invariant violation or damaged epoch, 70 exception in the simulator; 2 invalid usage, "
+    "3 no such epoch, 5 no Dask scheduler, 6 refused, 130 interrupted."
 )
 _FILE: Final = click.Path(dir_okay=False, writable=True, path_type=Path)
 _INTERVAL_MS_MIN: Final = 100
 _DAY_MS: Final = 86_400_000
 
 
-def _within(low: int, high: int, words: str) -> Callable[[click.Context, click.Parameter, int | None], int | None]:
+def _within(
+    low: int, high: int, description: str
+) -> Callable[[click.Context, click.Parameter, int | None], int | None]:
     def check(_context: click.Context, _parameter: click.Parameter, value: int | None) -> int | None:
         if value is not None and not low <= value <= high:
-            raise click.BadParameter(f"must be {words}")
+            raise click.BadParameter(f"must be {description}")
         return value
 
     return check
@@ -45,15 +47,21 @@ def _runs_seeds(function: Callable[..., None]) -> Callable[..., None]:
     for option in (
         click.option("--dask", metavar="URL", help="Run on this Dask cluster instead, such as tcp://host:8786."),
         click.option("--jobs", type=click.IntRange(1, 256), help="Processes on this machine.  [default: 1]"),
-        click.option("--seeds", type=SeedRange(), default="0..9", show_default=True, help="Each has four failures."),
+        click.option(
+            "--seeds",
+            type=SeedRange(),
+            default="0..9",
+            show_default=True,
+            help="First and last seed. Each run has four failures.",
+        ),
     ):
         function = option(function)
     return function
 
 
 @click.command("strategies", epilog=_EPILOG)
-@click.option("--workload", "pattern", type=click.Choice(WORKLOADS), help="Who sends to whom.  [default: bank]")
-@click.option("--participants", type=click.IntRange(2, PARTICIPANTS_MAX), help="How many there are.  [default: 4]")
+@click.option("--workload", "pattern", type=click.Choice(WORKLOADS), help="Traffic pattern.  [default: bank]")
+@click.option("--participants", type=click.IntRange(2, PARTICIPANTS_MAX), help="Number of participants.  [default: 4]")
 @click.option(
     "--mtbf",
     type=DURATION,
@@ -86,7 +94,7 @@ def _runs_seeds(function: Callable[..., None]) -> Callable[..., None]:
 @_runs_seeds
 @click.option("--svg", type=_FILE, help="Write the plot to this file.")
 @click.option("--html", type=_FILE, help="Write a report with advice, plot and tables to this file.")
-@click.option("--mutant", default="", help="Plant this bug in its strategy, such as orphan-taken.")
+@click.option("--mutant", default="", help="Inject this known bug into its strategy, such as orphan-taken.")
 @looks_at_cluster
 def strategies_command(
     session: Session,
@@ -108,29 +116,31 @@ def strategies_command(
     html: Path | None,
     mutant: str,
 ) -> None:
-    """Compare ways of checkpointing on the same traffic and failures.
+    """Compare checkpointing strategies on the same traffic and failures.
 
-    They are Chandy and Lamport's, aligned, uncoordinated, communication-induced (bcs, hmnr) and log-based. With --from,
-    --store or --dir the traffic is that of a real cluster. Ctrl-C ends it with the seeds so far.
+    The strategies are Chandy-Lamport, aligned, uncoordinated, communication-induced (bcs, hmnr) and log-based. With
+    --from, --store or --dir, the traffic is taken from a real cluster. Ctrl-C reports the seeds completed so far.
     """
     from simulations.components.strategies.bugs import BUGS
     from simulations.components.strategies.runs import Comparison
     from simulations.components.strategies.script import Setup
 
     if mutant and mutant not in BUGS:
-        raise click.BadParameter(f"there are {', '.join(BUGS)}", param_hint="--mutant")
+        raise click.BadParameter(f"unknown mutant; choose from {', '.join(BUGS)}", param_hint="--mutant")
     for option, file in (("--svg", svg), ("--html", html)):
         if file is not None and not file.parent.is_dir():
             raise click.BadParameter(f"there is no folder {str(file.parent)!r}", param_hint=option)
     if any(
-        each is not None
-        for each in (last, store, cluster, session.given.folder, session.given.database, session.given.coordinators)
+        source is not None
+        for source in (last, store, cluster, session.given.folder, session.given.database, session.given.coordinators)
     ):
         if pattern or participants:
-            raise click.UsageError("--workload and --participants do not go with a real cluster: its epochs tell both")
+            raise click.UsageError(
+                "--workload and --participants cannot be used with a real cluster: its epochs determine both"
+            )
         traffic, seconds, notes = _observe(session, store, cluster, last or "latest")
         if turn is None:
-            notes.append("Epochs do not tell how long a turn takes, so that is assumed. --turn sets it.")
+            notes.append("Epochs do not record how long a turn takes, so a default is assumed. --turn sets it.")
         if change is None:
             notes.append("Epochs show only a value's last change, so a real log may be larger. --change sets the size.")
     else:
@@ -159,7 +169,7 @@ def _observe(session: Session, store: str | None, cluster: str | None, last: int
 
 
 def _check_load(traffic: Traffic) -> None:
-    busiest = max(traffic.members, key=lambda each: each.rate * each.turn_seconds)
+    busiest = max(traffic.members, key=lambda member: member.rate * member.turn_seconds)
     if busiest.rate * busiest.turn_seconds >= 1:
         raise click.BadParameter(
             f"a simulated participant does one turn at a time, so {busiest.name} keeps up only with turns of "
@@ -171,18 +181,18 @@ def _check_load(traffic: Traffic) -> None:
 def _run(
     comparison: Comparison, seeds: range, jobs: int | None, dask: str | None, mutant: str, *, as_json: bool
 ) -> None:
-    """Run the seeds. A finding ends the command."""
+    """Run the seeds, and exit at the first violation or crash."""
     if dask is not None and jobs is not None:
-        raise click.UsageError("--jobs are this machine's; with --dask the cluster's workers decide")
+        raise click.UsageError("--jobs cannot be combined with --dask; the cluster's workers decide the parallelism")
     with epoch_progress(comparison.setup.traffic.name, unit="seeds") as show:
         comparison.run(seeds, jobs=jobs or 1, dask=dask, mutant=mutant, progress=(lambda *_: None) if as_json else show)
-    if (found := comparison.finding) is not None:
+    if (finding := comparison.finding) is not None:
         if as_json:
-            print_json({"finding": found._asdict()})
+            print_json({"finding": finding._asdict()})
         else:
-            say(f"seed {found.seed}: {found.text}")
-            say(f"the same command with --seeds {found.seed}..{found.seed} runs it again")
-        sys.exit(EXITS[found.kind])
+            say(f"seed {finding.seed}: {finding.text}")
+            say(f"the same command with --seeds {finding.seed}..{finding.seed} runs it again")
+        sys.exit(EXITS[finding.kind])
 
 
 def _report(comparison: Comparison, notes: list[str], svg: Path | None, html: Path | None, *, as_json: bool) -> None:
@@ -194,7 +204,7 @@ def _report(comparison: Comparison, notes: list[str], svg: Path | None, html: Pa
             say(line)
         for head, *rows in summary.tables(comparison):
             say()
-            columns = [each.upper() for each in head]
+            columns = [title.upper() for title in head]
             print_table(columns, rows, numbers=columns[1:])
         for line in ("", figures.LEGEND, *notes, "", *summary.advice(comparison)):
             say(line)
@@ -205,18 +215,18 @@ def _report(comparison: Comparison, notes: list[str], svg: Path | None, html: Pa
     if as_json:
         print_json({**summary.document(comparison), "notes": notes, "advice": summary.advice(comparison)})
     else:
-        written = " and ".join(str(each) for each in (svg, html) if each is not None)
+        written = " and ".join(str(path) for path in (svg, html) if path is not None)
         note(f"wrote {written}" if written else "--svg FILE writes a plot, --html FILE a report")
 
 
 @click.command("literature", epilog=_EPILOG)
 @_runs_seeds
-@click.option("--json", "as_json", is_flag=True, help="One JSON document, nothing else.")
+@click.option("--json", "as_json", is_flag=True, help="Print only a JSON document.")
 def literature_command(*, seeds: range, jobs: int | None, dask: str | None, as_json: bool) -> None:
-    """Hold the strategies against published results.
+    """Compare the simulated strategies with published results.
 
-    These are the order that CheckMate (ICDE 2024) reports under uniform and skewed load, and the intervals of Young and
-    Daly. A result that differs is shown as such, and is no error.
+    These are the ranking that CheckMate (ICDE 2024) reports under uniform and skewed load, and the optimal intervals
+    of Young and Daly. A differing result is reported, but is not an error.
     """
     from simulations.components.strategies import literature
     from simulations.components.strategies.report.figures import FIGURES, duration
@@ -228,15 +238,15 @@ def literature_command(*, seeds: range, jobs: int | None, dask: str | None, as_j
     verdicts, intervals = list(literature.verdicts(comparisons)), list(literature.intervals())
     if as_json:
         print_json(
-            {"checkmate": [each._asdict() for each in verdicts], "intervals": [each._asdict() for each in intervals]}
+            {"checkmate": [row._asdict() for row in verdicts], "intervals": [row._asdict() for row in intervals]}
         )
         return
     say("CheckMate reports that A outperforms B. Within 5 % it is a tie here.")
     print_table(
         ("LOAD", "A", "B", "TIME OF", "WITH A", "WITH B", "HERE"),
         [
-            (each.load, each.better, each.worse, FIGURES[each.figure].label, *map(duration, each.values), each.verdict)
-            for each in verdicts
+            (row.load, row.better, row.worse, FIGURES[row.figure].label, *map(duration, row.values), row.verdict)
+            for row in verdicts
         ],
         numbers=("WITH A", "WITH B"),
     )
@@ -245,14 +255,14 @@ def literature_command(*, seeds: range, jobs: int | None, dask: str | None, as_j
     columns = ("COST", "MTBF", "EXACT", "YOUNG", "DALY", "DALY'S PAPER")
     rows = [
         (
-            each.cost,
-            each.mtbf,
-            f"{each.exact:.1f}",
-            f"{each.young:.1f} (+{each.young_excess:.2%})",
-            f"{each.daly:.1f} (+{each.daly_excess:.2%})",
-            each.published,
+            row.cost,
+            row.mtbf,
+            f"{row.exact:.1f}",
+            f"{row.young:.1f} (+{row.young_excess:.2%})",
+            f"{row.daly:.1f} (+{row.daly_excess:.2%})",
+            row.published,
         )
-        for each in intervals
+        for row in intervals
     ]
     print_table(columns, rows, numbers=columns)
 

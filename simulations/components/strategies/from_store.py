@@ -29,13 +29,13 @@ from simulations.components.strategies.traffic import (
 
 EPOCHS_MAX: Final = 20
 _TURNS_PER_MESSAGE: Final = 1.1
-"""Some turns must begin a job and some must end one, also where as many messages leave as arrive."""
+"""Some turns start a job and some end one, even at a participant that sends as many messages as it receives."""
 _LOAD_MAX: Final = 0.5
 _INSTEAD: Final = "choose a busier time with --from EPOCH, or a pattern with --workload"
 
 
 class Observed(NamedTuple):
-    """What the epochs tell."""
+    """The traffic and checkpoint interval estimated from the epochs, with caveats for the user."""
 
     traffic: Traffic
     interval: float
@@ -66,7 +66,7 @@ class _Sums:
         old, new = before.outline, after.outline
         seconds = (new.started_at - old.started_at) / 1e9
         if (old.incarnation, old.topology) != (new.incarnation, new.topology) or seconds <= 0:
-            return  # channels may have begun to count anew
+            return  # the channels' sequence numbers may have restarted
         self.epochs |= {old.epoch, new.epoch}
         self.seconds += seconds
         self.intervals.append(seconds / (new.epoch - old.epoch))
@@ -74,33 +74,33 @@ class _Sums:
             self._add_member(name, before.snapshots.get(name, snapshot), snapshot)
 
     def _add_member(self, name: str, old: LocalSnapshot, new: LocalSnapshot) -> None:
-        sent = {each.target: each.sent for each in old.outgoing}
-        for each in new.outgoing:
-            # Markers are numbered like messages. One that a message follows cannot be told apart, but its channel is busy.
-            last = each.last if isinstance(each.last, int) else each.sent - (new.epoch - old.epoch)
-            self.messages[name, each.target] += max(0, last - sent.get(each.target, each.sent))
+        sent = {channel.target: channel.sent for channel in old.outgoing}
+        for channel in new.outgoing:
+            # Markers have sequence numbers too. One followed by a message is miscounted, but only on a busy channel.
+            last = channel.last if isinstance(channel.last, int) else channel.sent - (new.epoch - old.epoch)
+            self.messages[name, channel.target] += max(0, last - sent.get(channel.target, channel.sent))
         chunks = _state_chunks(new)
         self.state[name] = sum(chunks.values())
         changed = sum(chunks[key] for key in chunks.keys() - _state_chunks(old).keys())
         self.changed[name] += changed
         self.changes[name] += changed > 0
-        waiting = [(each.messages, each.chunks) for each in new.incoming if each.messages]
-        for count, refs in waiting + [(each.mailbox_count, each.mailbox) for each in new.agents]:
+        waiting = [(channel.messages, channel.chunks) for channel in new.incoming if channel.messages]
+        for count, refs in waiting + [(agent.mailbox_count, agent.mailbox) for agent in new.agents]:
             self.sampled += count
             self.sampled_bytes += sum(ref.bytes for ref in refs)
 
     def traffic(self, title: str) -> Traffic:
-        places = {name: place for place, name in enumerate(sorted(self.state))}
+        indexes = {name: index for index, name in enumerate(sorted(self.state))}
         incoming: Counter[str] = Counter()
         outgoing: Counter[str] = Counter()
         flows = []
         for (source, target), count in sorted(self.messages.items()):
-            if target in places:
+            if target in indexes:
                 outgoing[source] += count
                 incoming[target] += count
-                flows.append(Flow(places[source], places[target], count / self.seconds))
+                flows.append(Flow(indexes[source], indexes[target], count / self.seconds))
         members = []
-        for name in places:
+        for name in indexes:
             turns = max(incoming[name], outgoing[name], self.changes[name]) * _TURNS_PER_MESSAGE
             seconds = min(TURN_SECONDS, _LOAD_MAX * self.seconds / max(1, turns))
             change = math.ceil(self.changed[name] / max(1, turns))
@@ -115,9 +115,9 @@ def observe(store: ObjectStore, last: int) -> Observed:
     Raises:
         Failure: They show no traffic, or too many participants.
     """
-    numbers = [each for each in committed_epochs(store) if each <= last][-EPOCHS_MAX:]
+    numbers = [number for number in committed_epochs(store) if number <= last][-EPOCHS_MAX:]
     sums = _Sums()
-    for before, after in pairwise(_read(store, each) for each in numbers):
+    for before, after in pairwise(_read(store, number) for number in numbers):
         sums.add(before, after)
     if not sums.epochs:
         raise Failure(
@@ -134,7 +134,7 @@ def observe(store: ObjectStore, last: int) -> Observed:
             f"{title} have {plural(len(traffic.members), 'participant')}; a comparison needs 2 to {PARTICIPANTS_MAX}",
             "describe a cluster with --workload, --participants and --state",
         )
-    if not any(each.rate for each in traffic.flows):
+    if not any(flow.rate for flow in traffic.flows):
         raise Failure(Exit.REFUSED, f"in {title} no message went from one participant to another", _INSTEAD)
     notes = []
     if skipped := len(numbers) - 1 - len(sums.intervals):
@@ -150,7 +150,7 @@ def _read(store: ObjectStore, number: int) -> _Epoch:
 
 
 def _state_chunks(snapshot: LocalSnapshot) -> Counter[str]:
-    """Digest -> bytes of the state that are in such chunks."""
+    """Return the bytes of agent state for each chunk digest."""
     sizes: Counter[str] = Counter()
     for agent in snapshot.agents:
         for field in agent.fields:

@@ -1,4 +1,7 @@
-"""Holds the simulator against published results. `docs/reference/strategies.md` has the sources, and says what differs."""
+"""Compares simulated results with the CheckMate paper (ICDE 2024) and with Young's and Daly's optimal intervals.
+
+`docs/reference/strategies.md` lists the sources and explains the differences.
+"""
 
 from __future__ import annotations
 
@@ -13,14 +16,14 @@ from simulations.components.strategies.script import Setup
 from simulations.components.strategies.traffic import TURN_SECONDS, Flow, Member, Traffic
 
 CHECKMATE: Final = ("aligned", "uncoordinated", "hmnr")
-"""Its coordinated, uncoordinated and communication-induced protocol."""
+"""Our equivalents of CheckMate's coordinated, uncoordinated and communication-induced protocols."""
 HOT_SHARES: Final = {"uniform": 0.0, "skewed": 0.3}
 _CLAIMS: Final = (
     ("uniform", "aligned", "uncoordinated"),
     ("uniform", "aligned", "hmnr"),
     ("skewed", "uncoordinated", "aligned"),
 )
-"""From its abstract: under this load, this one outperforms that one."""
+"""Claims from CheckMate's abstract, as (load, better strategy, worse strategy)."""
 _JUDGED_BY: Final = (
     "latency_seconds_median",
     "latency_seconds_p99",
@@ -53,12 +56,12 @@ def dataflow(load: str) -> Setup:
     for middle, share in enumerate(shares, _WORKERS):
         for who in range(_WORKERS):
             flows += [Flow(who, middle, rate * share), Flow(middle, 2 * _WORKERS + who, rate * share)]
-    members = tuple(Member(f"p{who}", each) for who, each in enumerate(rates))
+    members = tuple(Member(f"p{who}", member_rate) for who, member_rate in enumerate(rates))
     return Setup(Traffic(load, members, tuple(flows)), interval=5)
 
 
 class Verdict(NamedTuple):
-    """One of CheckMate's claims, by one figure."""
+    """One of CheckMate's claims, evaluated on one metric."""
 
     load: str
     better: str
@@ -70,14 +73,19 @@ class Verdict(NamedTuple):
 
 
 def verdicts(comparisons: Mapping[str, Comparison]) -> Iterator[Verdict]:
-    """Judge each claim by each figure."""
+    """Evaluate each claim on each metric."""
     for load, better, worse in _CLAIMS:
-        found = comparisons[load]
+        comparison = comparisons[load]
         for key in _JUDGED_BY:
-            a, b = (FIGURES[key].value(found.measures[name], found.setup) for name in (better, worse))
+            a, b = (FIGURES[key].value(comparison.measures[name], comparison.setup) for name in (better, worse))
             assert a is not None, "each run has jobs and checkpoints before its first failure"
             assert b is not None
-            verdict = "tie" if math.isclose(a, b, rel_tol=_TIE) else "agrees" if a < b else "differs"
+            if math.isclose(a, b, rel_tol=_TIE):
+                verdict = "tie"
+            elif a < b:
+                verdict = "agrees"
+            else:
+                verdict = "differs"
             yield Verdict(load, better, worse, key, (a, b), verdict)
 
 
@@ -91,12 +99,15 @@ def exact_interval(cost: float, mtbf: float) -> float:
     low, high = 0.0, mtbf
     for _ in range(60):
         middle = (low + high) / 2
-        low, high = (middle, high) if 1 - middle / mtbf > math.exp(-(middle + cost) / mtbf) else (low, middle)
+        if 1 - middle / mtbf > math.exp(-(middle + cost) / mtbf):
+            low = middle
+        else:
+            high = middle
     return low
 
 
 class Intervals(NamedTuple):
-    """The best time between checkpoints, in seconds. An excess is the share by which a run takes longer than it must."""
+    """Optimal checkpoint intervals in seconds. An excess is the relative slowdown compared with the exact optimum."""
 
     cost: float
     mtbf: float
@@ -112,5 +123,7 @@ def intervals() -> Iterator[Intervals]:
     """Young's formula, and Daly's as the policy ``adaptive`` has it, against the exact optimum."""
     for cost, mtbf, published in _INTERVALS:
         exact, first, higher = exact_interval(cost, mtbf), math.sqrt(2 * cost * mtbf), daly(cost, mtbf)
-        excess = [max(0, run_time(each, cost, mtbf) / run_time(exact, cost, mtbf) - 1) for each in (first, higher)]
+        excess = [
+            max(0, run_time(interval, cost, mtbf) / run_time(exact, cost, mtbf) - 1) for interval in (first, higher)
+        ]
         yield Intervals(cost, mtbf, exact, first, excess[0], higher, excess[1], published)

@@ -1,4 +1,4 @@
-"""What is measured of one strategy. Times are seconds."""
+"""The metrics collected for one checkpointing strategy. Times are in seconds."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import NamedTuple, Self
 
 
 class Samples:
-    """Counts values by their first four digits. So memory is bounded, and the order of seeds makes no difference."""
+    """A histogram with four significant digits, so memory is bounded and the order of seeds does not matter."""
 
     def __init__(self) -> None:
         self.counts: Counter[float] = Counter()
@@ -41,13 +41,13 @@ class Overhead:
     checkpoints: int = 0
     forced: int = 0
     pause: float = 0
-    """Sum over participants: they cut or encode, or all their waiting messages are blocked."""
+    """Time spent capturing, encoding or blocked on alignment, summed over participants."""
     messages: int = 0
     piggyback_bytes: int = 0
     latency: Samples = field(default_factory=Samples)
     """From a job's arrival to the end of its last turn."""
     checkpoint_time: Samples = field(default_factory=Samples)
-    """Until a checkpoint, or a whole epoch, is stored."""
+    """Time until a checkpoint, or an entire epoch, is stored."""
 
 
 @dataclass
@@ -58,16 +58,16 @@ class Losses:
     to_start: int = 0
     """Failures after which the failed participant has lost all its turns."""
     seconds: float = 0
-    """Sum over participants: undone turns, and standing still for a recovery."""
+    """Time lost to undone turns and recovery downtime, summed over participants."""
     turns: Samples = field(default_factory=Samples)
     back: Samples = field(default_factory=Samples)
-    """Checkpoints, for the participant that goes back furthest. 1 is its newest."""
+    """Rollback distance in checkpoints, for the participant that rolls back furthest. 1 is its newest checkpoint."""
     recovery: Samples = field(default_factory=Samples)
-    """Until all run again and every undone turn is done again."""
+    """Time until all participants are running and every undone turn has been redone."""
 
 
 class Measures(NamedTuple):
-    """Of one run, or of many."""
+    """The metrics of one run, or the sum of several."""
 
     overhead: Overhead
     losses: Losses
@@ -75,8 +75,8 @@ class Measures(NamedTuple):
     def add(self, other: Measures) -> None:
         """Add a run."""
         for mine, theirs in ((self.overhead, other.overhead), (self.losses, other.losses)):
-            for each in fields(mine):
-                total, more = getattr(mine, each.name), getattr(theirs, each.name)
+            for metric in fields(mine):
+                total, more = getattr(mine, metric.name), getattr(theirs, metric.name)
                 # Sums of multiples of a power of two are exact, so they do not depend on the order of seeds.
                 total += round(more * 2**20) / 2**20 if isinstance(more, float) else more
-                setattr(mine, each.name, total)
+                setattr(mine, metric.name, total)

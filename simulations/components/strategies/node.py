@@ -1,4 +1,8 @@
-"""One simulated participant. It runs turns, one at a time, and carries out the effects of its strategy's machine."""
+"""A participant in the comparison of checkpointing strategies.
+
+It runs one turn at a time, and executes the effects of its strategy's state machine. A job is an external input that
+travels between participants, one turn per hop. One simulated turn represents ``world.batch`` real turns.
+"""
 
 from __future__ import annotations
 
@@ -62,23 +66,23 @@ class Node:
         self._unsynced: list[Handled] = []
 
     def later(self, at: float, action: Callable[..., None], *arguments: object) -> None:
-        """Do something at that time, unless the participant has gone back by then."""
+        """Schedule an action, which is dropped if the participant rolls back first."""
         self._world.at(at, self._if_alive, self._life, action, arguments)
 
-    def _if_alive(self, life: int, action: Callable[..., None], arguments: tuple[object, ...]) -> None:
-        if life == self._life:
+    def _if_alive(self, generation: int, action: Callable[..., None], arguments: tuple[object, ...]) -> None:
+        if generation == self._life:
             action(*arguments)
             self.work()
 
     def receive(self, item: Message | Marker) -> None:
-        """Take an item of a channel, or outside input."""
+        """Receive a channel item or an external input."""
         if isinstance(item, Message):
             self._queues.setdefault(item.source, deque()).append(item)
         if item.source != OUTSIDE:
             self.tell(Arrived(item))
 
     def work(self) -> None:
-        """Begin a turn, if none runs. The oldest job goes first, so work that is done again keeps its pattern."""
+        """Start a turn if none is running. The oldest job goes first, so redone work keeps its pattern."""
         if self._running is not None or not self._queues:
             return
         world = self._world
@@ -88,7 +92,7 @@ class Node:
         ready = [queue[0] for source, queue in self._queues.items() if source not in self._blocked]
         self._blocked_since = None if ready else begin
         if ready:
-            self._running = message = min(ready, key=lambda each: each.job)
+            self._running = message = min(ready, key=lambda candidate: candidate.job)
             self._busy_until = begin + world.script.jobs[message.job].hops[message.hop].seconds
             self._turns_begun += 1
             self.later(self._busy_until, self._end_turn, self._turns_begun)
@@ -97,7 +101,7 @@ class Node:
         world, message = self._world, self._running
         if message is None or turn != self._turns_begun:
             return
-        if world.now < self._busy_until:  # a pause fell into the turn
+        if world.now < self._busy_until:  # a pause has extended the turn
             self.later(self._busy_until, self._end_turn, turn)
             return
         self.tell(Delivering(message))
@@ -148,7 +152,8 @@ class Node:
     def _write(self, size: int) -> float:
         """Count and encode bytes. Returns how long that takes."""
         self._world.overhead.written_bytes += size
-        self._pause(seconds := size / self._costs.encoded_per_second)
+        seconds = size / self._costs.encoded_per_second
+        self._pause(seconds)
         return seconds
 
     def _store(self, effect: Store) -> None:
@@ -183,11 +188,11 @@ class Node:
     # --- recovery ---------------------------------------------------------------------------------------------------
 
     def go_back(self, restore: Restore) -> float:
-        """Forget all that came after this state. Returns how long it takes to load."""
+        """Roll back to this state, and return how long it takes to load."""
         world, costs = self._world, self._costs
         checkpoint, self.state = restore
         self._life += 1
-        self.checkpoints = [each for each in self.checkpoints if each.number <= checkpoint.number]
+        self.checkpoints = [stored for stored in self.checkpoints if stored.number <= checkpoint.number]
         self.machine = world.strategy(self.me, world.topology, checkpoint)
         self.writing.clear()
         self._unsynced.clear()
@@ -196,8 +201,8 @@ class Node:
         self._busy_until = max(world.now, self.down_until)
         self.store_free_at = world.now
         self._cut = checkpoint.state
-        again = self.inputs[self.state.handled[OUTSIDE] :]
-        self._queues = {OUTSIDE: deque(again)} if again else {}
+        redelivered = self.inputs[self.state.handled[OUTSIDE] :]
+        self._queues = {OUTSIDE: deque(redelivered)} if redelivered else {}
         replayed = self.log[checkpoint.state.turns :]
         size = self._member.state_bytes + sum(map(self._logged_bytes, replayed))
         return costs.store + size / costs.stored_per_second + len(replayed) * world.batch * costs.replay
@@ -207,13 +212,13 @@ class Node:
         self._queues.pop(source, None)
 
     def resume(self, at: float) -> None:
-        """Go on at this time, after a recovery has filled the channels. A turn whose message is gone is given up."""
+        """Resume at this time, after recovery has refilled the channels. Abandon a turn whose message is gone."""
         world, running = self._world, self._running
-        stands_until = max(world.now, self.down_until)
+        paused_until = max(world.now, self.down_until)
         if running is not None and running not in self._queues.get(running.source, ()):
-            self._running, self._busy_until = None, stands_until
-        if at > stands_until:
-            world.losses.seconds += at - stands_until
-            self._busy_until = at + max(0, self._busy_until - stands_until)
+            self._running, self._busy_until = None, paused_until
+        if at > paused_until:
+            world.losses.seconds += at - paused_until
+            self._busy_until = at + max(0, self._busy_until - paused_until)
             self.down_until = at
         self.work()

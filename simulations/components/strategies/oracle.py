@@ -1,6 +1,7 @@
-"""Knows which turns really happened, and judges recoveries by that. It reads no counter, clock or graph of a strategy.
+"""Checks recoveries against the turns that really happened, without using any strategy's counters, clocks or graphs.
 
-A *position* is a number of turns of one participant. A line has a position for each participant.
+A *position* is the number of turns that a participant has run. A recovery *line* has one position per participant.
+A *job* is an external input that travels between participants, one turn per *hop*.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ class Oracle:
         """Job and hop -> participant, and its position before that turn."""
 
     def handled(self, message: Message, digest: int) -> None:
-        """Note a turn. Its message must be new, and come from a turn that still counts."""
+        """Record a turn. Its message must be new, and must come from a turn that has not been undone."""
         job, hop, who = message.job, message.hop, message.target
         if (job, hop) in self._places:
             raise Violation("doubled", f"p{who} handles message {hop} of job {job} twice")
@@ -45,14 +46,14 @@ class Oracle:
         self.turns[who].append(Turn(job, hop, digest))
 
     def present(self) -> list[int]:
-        """The line of this moment."""
-        return [len(own) for own in self.turns]
+        """Return every participant's current position."""
+        return [len(turns) for turns in self.turns]
 
     def newest_line(self, choices: Sequence[Sequence[int]]) -> list[int]:
-        """The newest consistent line of these positions. Each participant's ascend from 0."""
+        """Return the newest consistent line. `choices` lists each participant's positions, ascending from 0."""
         line = self.present()
-        for who, own in enumerate(choices):
-            self._push_back(line, choices, who, own[-1])
+        for who, positions in enumerate(choices):
+            self._push_back(line, choices, who, positions[-1])
         return line
 
     def _push_back(self, line: list[int], choices: Sequence[Sequence[int]], who: int, limit: int) -> None:
@@ -63,26 +64,27 @@ class Oracle:
             if limit < line[who]:
                 position = choices[who][bisect_right(choices[who], limit) - 1]
                 for job, hop, _ in self.turns[who][position : line[who]]:
-                    if place := self._places.get((job, hop + 1)):
-                        waiting.append(place)
+                    if receipt := self._places.get((job, hop + 1)):
+                        waiting.append(receipt)
                 line[who] = position
 
     def roll_back(self, states: Sequence[State], newest: Sequence[int]) -> list[Turn]:
-        """Judge the states with which all go on. Returns the turns that are undone."""
+        """Check the states from which the participants resume, and return the undone turns."""
         line = [state.turns for state in states]
-        undone = [turn for own, position in zip(self.turns, line, strict=True) for turn in own[position:]]
+        undone = [turn for turns, position in zip(self.turns, line, strict=True) for turn in turns[position:]]
         for job, hop, _ in undone:
-            if (place := self._places.get((job, hop + 1))) and place[1] < line[place[0]]:
+            receipt = self._places.get((job, hop + 1))
+            if receipt and receipt[1] < line[receipt[0]]:
                 raise Violation(
-                    "orphan", f"on the line {line} p{place[0]} has message {hop + 1} of job {job}, which is not sent"
+                    "orphan", f"on the line {line} p{receipt[0]} has message {hop + 1} of job {job}, which is not sent"
                 )
         if line != list(newest):
             raise Violation("not-newest", f"the line is {line}, and the newest one is {list(newest)}")
-        for who, (own, state) in enumerate(zip(self.turns, states, strict=True)):
-            del own[state.turns :]
-            if state.digest != (own[-1].digest if own else 0):
+        for who, (turns, state) in enumerate(zip(self.turns, states, strict=True)):
+            del turns[state.turns :]
+            if state.digest != (turns[-1].digest if turns else 0):
                 raise Violation(
-                    "wrong-state", f"p{who} comes back with another state than it had after {state.turns} turns"
+                    "wrong-state", f"the restored state of p{who} differs from its state after {state.turns} turns"
                 )
         for job, hop, _ in undone:
             del self._places[job, hop]
@@ -90,9 +92,9 @@ class Oracle:
 
     def check_useful(self, checkpoints: Sequence[Sequence[int]]) -> None:
         """Each of these positions must be part of a consistent line of checkpoints and present states."""
-        for who, own in enumerate(checkpoints):
+        for who, positions in enumerate(checkpoints):
             line = self.present()
-            for position in reversed(own):
+            for position in reversed(positions):
                 self._push_back(line, checkpoints, who, position)
                 if line[who] < position:
                     raise Violation(

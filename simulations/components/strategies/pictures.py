@@ -1,4 +1,4 @@
-"""Draws each strategy through one small run, up to its first failure: the pictures of `docs/reference/strategies.md`."""
+"""Draws the diagrams in `docs/reference/strategies.md`: one small run per strategy, up to its first failure."""
 
 from __future__ import annotations
 
@@ -84,8 +84,8 @@ class _Drawn(World):
             self._add(name, f'<rect class="{role}" x="{begin}" y="{_y(who) - 7}" width="{width}" height="14"/>')
 
     def _arrow(self, name: str, role: str, item: Message | Marker, begin: int, end: int) -> None:
-        way = f"M{begin} {_y(item.source)}L{end} {_y(item.target)}"
-        self._add(name, f'<path class="{role}" d="{way}" marker-end="url(#h-{role})"/>')
+        path = f"M{begin} {_y(item.source)}L{end} {_y(item.target)}"
+        self._add(name, f'<path class="{role}" d="{path}" marker-end="url(#h-{role})"/>')
 
     def watch(self, who: int, effect: Effect) -> None:
         x = self._x(self.now)
@@ -123,8 +123,8 @@ class _Drawn(World):
             else:
                 line[who] = self._checkpoints.get((who, checkpoint.number), self._x(0))
             self._band("undone", "fault", who, line[who])
-        way = "L".join(f"{x} {_y(who) - 14}v28" for who, x in enumerate(line))
-        self._add("recovery line", f'<path class="cutline" d="M{way}"/>')
+        path = "L".join(f"{x} {_y(who) - 14}v28" for who, x in enumerate(line))
+        self._add("recovery line", f'<path class="cutline" d="M{path}"/>')
         self._mark("failure", failed)
         return super()._judge(plan, failed)
 
@@ -138,9 +138,9 @@ def pictures() -> Iterator[tuple[str, str]]:
         parts = [DEFINITIONS, text(14, 22, title, "name")]
         for who, member in enumerate(_TRAFFIC.members):
             parts += [text(14, _y(who) + 4, member.name), f'<path class="lane" d="M45 {_y(who)}H{_WIDTH - 10}"/>']
-        parts += (part for own in reversed(world.parts.values()) for part in own)
+        parts += (part for layer in reversed(world.parts.values()) for part in layer)
         x = 24
-        for shape in (each for each in _SHAPES if world.parts[each]):
+        for shape in (candidate for candidate in _SHAPES if world.parts[candidate]):
             parts += [_shape(shape, x, 204), text(x + 15, 208, shape, "small soft")]
             x += 46 + 7 * len(shape)
         yield name, svg(_WIDTH, 224, title, parts)

@@ -16,7 +16,7 @@ from simulations.world.violations import Violation
 
 
 class Finding(NamedTuple):
-    """Why a seed gave no numbers."""
+    """A violation or crash that prevented a seed from producing metrics."""
 
     seed: int
     kind: str
@@ -27,18 +27,18 @@ class Finding(NamedTuple):
 def run_seed(setup: Setup, names: Sequence[str], seed: int, mutant: str = "") -> dict[str, Measures] | Finding:
     """Run these strategies through the script of one seed."""
     script = draw_script(setup, seed)
-    found = {}
+    measures = {}
     for name in names:
         strategy = BUGS[mutant] if mutant and BUGS[mutant].__base__ is STRATEGIES[name] else STRATEGIES[name]
         try:
-            found[name] = World(setup, script, strategy).run()
+            measures[name] = World(setup, script, strategy).run()
         except Violation as violation:
             return Finding(seed, violation.kind, f"{name}: {violation}")
-    return found
+    return measures
 
 
 class Comparison:
-    """Sums over seeds. It ends at the first finding: the numbers of a wrong strategy mean nothing."""
+    """Metrics summed over seeds. Stops at the first finding, since an incorrect strategy's metrics are meaningless."""
 
     def __init__(self, setup: Setup, names: Sequence[str] = tuple(STRATEGIES)) -> None:
         self.setup = setup

@@ -1,4 +1,7 @@
-"""What a seed draws: jobs, failures and timers. All strategies get the same script. Times are seconds."""
+"""Generates a seed's script: the jobs, failures and timers that every checkpointing strategy is run against.
+
+A job is an external input that travels between participants, one turn per hop. Times are in seconds.
+"""
 
 from __future__ import annotations
 
@@ -11,17 +14,17 @@ from simulations.components.strategies.traffic import Traffic
 from simulations.world.prng import Prng, stream
 
 FAILURES: Final = 4
-"""In each run."""
+"""Failures per run."""
 _CALM_INTERVALS: Final = 3
-"""No failure comes earlier, so that every run shows what a strategy costs without failures."""
+"""Checkpoint intervals before the first failure, so that every run measures the failure-free overhead."""
 _TURNS_PER_INTERVAL_MAX: Final = 250
 """For each participant, on average. Denser traffic is simulated in batches."""
 _STEPS_PER_RUN: Final = 30_000
-"""Turns, markers and checkpoints that a run should have at most. All strategies together then take a few seconds."""
+"""Target maximum of turns, markers and checkpoints per run. All strategies together then take a few seconds."""
 
 
 class Costs(NamedTuple):
-    """What things take, for all strategies alike. `docs/reference/strategies.md` says where the numbers come from."""
+    """The cost model shared by all strategies. `docs/reference/strategies.md` gives the sources of the numbers."""
 
     network: float = 0.001
     cut: float = 0.001
@@ -66,14 +69,14 @@ class Hop(NamedTuple):
 
 
 class Job(NamedTuple):
-    """When it comes from outside, and its turns."""
+    """An external input's arrival time, and the turns that it causes."""
 
     at: float
     hops: tuple[Hop, ...]
 
 
 class Script(NamedTuple):
-    """One seed's draws. Each list is sorted by time."""
+    """The events generated from one seed. Each list is sorted by time."""
 
     jobs: list[Job]
     failures: list[tuple[float, int]]
@@ -103,12 +106,12 @@ def draw_script(setup: Setup, seed: int) -> Script:
 def _draw_jobs(setup: Setup, random: Prng, end: float) -> list[Job]:
     members, batch = setup.traffic.members, setup.batch
     targets = setup.traffic.topology().targets
-    inputs = [each.rate for each in members]
+    inputs = [member.rate for member in members]
     rates: list[list[float]] = [[] for _ in members]
     for source, target, rate in setup.traffic.flows:
         inputs[target] -= rate
         rates[source].append(rate)
-    sums = [list(accumulate(own)) for own in rates]
+    sums = [list(accumulate(outgoing)) for outgoing in rates]
 
     def route(who: int) -> tuple[Hop, ...]:
         hops = []

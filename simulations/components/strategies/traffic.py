@@ -1,7 +1,7 @@
-"""Who sends how much to whom. Times are seconds, and rates are per second.
+"""The traffic model for comparing checkpointing strategies. Times are in seconds, and rates are per second.
 
-A *job* comes from outside and goes from participant to participant, with one turn at each. The rates of the channels
-decide where it goes next, and whether it ends.
+A *job* is an external input that travels between participants, with one turn at each. The channels' rates determine
+where it goes next, and whether it ends.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from simulations.components.strategies.machines.base import (
 
 WORKLOADS: Final = ("bank", "ring", "pipeline", "hot-spot", "conversation")
 PARTICIPANTS_MAX: Final = 128
-"""If all send to all, an epoch then has 16,000 markers."""
+"""At this size, an epoch in a full mesh has 16,000 markers."""
 TURN_SECONDS: Final = 0.02
 MESSAGE_BYTES: Final = 200
 STATE_BYTES: Final = 500_000
@@ -25,7 +25,7 @@ class Member(NamedTuple):
 
     name: str
     rate: float
-    """Of its turns. At least that of its incoming messages, and that of its outgoing ones."""
+    """Turns per second. At least the rate of its incoming messages, and of its outgoing ones."""
     turn_seconds: float = TURN_SECONDS
     state_bytes: int = STATE_BYTES
     change_bytes: int = STATE_BYTES // 100
@@ -50,11 +50,11 @@ class Traffic(NamedTuple):
 
     @property
     def rate(self) -> float:
-        """Of all turns."""
-        return sum(each.rate for each in self.members)
+        """Turns per second in the entire cluster."""
+        return sum(member.rate for member in self.members)
 
     def topology(self) -> Topology:
-        """Its channels."""
+        """Return each participant's incoming and outgoing channels."""
         sources: list[list[int]] = [[] for _ in self.members]
         targets: list[list[int]] = [[] for _ in self.members]
         for source, target, _ in self.flows:
@@ -65,10 +65,10 @@ class Traffic(NamedTuple):
     def changed(self, *, state: int | None = None, change: int | None = None, turn: float | None = None) -> Traffic:
         """The same pattern with other sizes or times. With `state` alone, a turn changes the same share of it."""
         members = []
-        for each in self.members:
-            size = each.state_bytes if state is None else state
-            changes = each.change_bytes * size // max(1, each.state_bytes) if change is None else change
-            members.append(Member(each.name, each.rate, turn or each.turn_seconds, size, min(size, changes)))
+        for member in self.members:
+            size = member.state_bytes if state is None else state
+            changes = member.change_bytes * size // max(1, member.state_bytes) if change is None else change
+            members.append(Member(member.name, member.rate, turn or member.turn_seconds, size, min(size, changes)))
         return self._replace(members=tuple(members))
 
 
@@ -91,7 +91,7 @@ def workload(name: str, count: int) -> Traffic:
             groups = [[who, who + 1] for who in range(0, count - 1, 2)]
             groups[-1] += [count - 1] * (count % 2)
             flows = [Flow(group[at - 1], who, 0.18) for group in groups for at, who in enumerate(group)]
-            members, size = [Member(each.name, 0.2, 2) for each in members], 2000
+            members, size = [Member(member.name, 0.2, 2) for member in members], 2000
         case _:
             raise ValueError(f"there is no workload {name!r}")
     return Traffic(name, tuple(members), tuple(flows), size)

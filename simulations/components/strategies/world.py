@@ -1,4 +1,7 @@
-"""Runs one strategy through one script in virtual time: the network, the coordinator and the failures."""
+"""Runs one checkpointing strategy in virtual time, simulating the network, the coordinator and failures.
+
+The `Script` lists the failures, timers and jobs. A job is an external input that causes one turn per hop.
+"""
 
 from __future__ import annotations
 
@@ -25,14 +28,14 @@ from simulations.components.strategies.script import Script, Setup
 from simulations.world.violations import Violation
 
 _CONTROL_MESSAGES: Final = 3
-"""For each participant and epoch: the order, the report, and the news of the commit."""
+"""Control messages per participant and epoch: the start command, the report and the commit notification."""
 
 
 class _Recovery(NamedTuple):
     failed_at: float
     running_at: float
     undone: set[tuple[int, int]]
-    """Job and hop of the turns that are not done again yet."""
+    """(job, hop) of the undone turns that have not been redone yet."""
 
 
 class World:
@@ -79,11 +82,13 @@ class World:
         if self._parts_missing:
             raise Violation("stuck", f"epoch {self._epoch} never ends")
         if self.strategy.all_useful:
-            self.oracle.check_useful([[each.state.turns for each in node.checkpoints] for node in self.nodes])
+            self.oracle.check_useful(
+                [[checkpoint.state.turns for checkpoint in node.checkpoints] for node in self.nodes]
+            )
         return measures
 
     def at(self, time: float, action: Callable[..., None], *arguments: object) -> None:
-        """Do something at that time."""
+        """Schedule an action at a virtual time."""
         heappush(self._events, (time, next(self._order), action, arguments))
 
     def watch(self, who: int, effect: Effect) -> None:
@@ -95,7 +100,7 @@ class World:
         node.work()
 
     def transmit(self, item: Message | Marker) -> None:
-        """Carry an item over its channel, behind those before it. It is lost if either end goes back."""
+        """Send an item over its FIFO channel. It is lost if either end rolls back."""
         if isinstance(item, Marker):
             self.overhead.messages += 1
             delay = self.setup.costs.network
@@ -110,14 +115,14 @@ class World:
             self.nodes[item.target].receive(item)
 
     def handled(self, message: Message, digest: int) -> None:
-        """Judge and measure a turn."""
+        """Check and measure a turn."""
         self.oracle.handled(message, digest)
         job = self.script.jobs[message.job]
         if not self.losses.failures and message.hop == len(job.hops) - 1:
             self.overhead.latency.add(self.now - job.at)
         if self._recoveries:
-            for each in self._recoveries:
-                each.undone.discard((message.job, message.hop))
+            for recovery in self._recoveries:
+                recovery.undone.discard((message.job, message.hop))
             self._end_recoveries()
 
     # --- checkpoints ------------------------------------------------------------------------------------------------
@@ -133,7 +138,7 @@ class World:
         self._epoch_began, self._parts_missing = self.now, len(self.nodes)
         self.overhead.messages += _CONTROL_MESSAGES * len(self.nodes)
         for node in self.nodes:
-            # Orders take different times, so that a marker may come first.
+            # Start commands have different delays, so that a marker can arrive first.
             delay = self.setup.costs.network * (0.5 + 1.5 * ((node.me + self._epoch) % 3) / 2)
             node.later(self.now + delay, node.tell, Due(self._epoch))
 
@@ -148,8 +153,8 @@ class World:
     # --- failures ---------------------------------------------------------------------------------------------------
 
     def _fail(self, failed: int) -> None:
-        """A participant loses its memory and its unfinished writes. The recovery is planned at once, and paid for in time."""
-        # Only the time before the first failure tells the overhead: work that is done again would distort it.
+        """Crash a participant, losing its memory and pending writes. Plan recovery now, and charge for its time."""
+        # Measure overhead only until the first failure, since redone work would distort it. This object is discarded.
         self.overhead = Overhead()
         self._parts_missing = 0
         planned_at = self.now + self.setup.costs.restart
@@ -172,16 +177,16 @@ class World:
         present = self.oracle.present()
         if self.strategy.logs:
             return [len(node.log) if node.me == failed else present[node.me] for node in self.nodes]
-        stored = [{each.number: each.state.turns for each in node.checkpoints} for node in self.nodes]
+        stored = [{checkpoint.number: checkpoint.state.turns for checkpoint in node.checkpoints} for node in self.nodes]
         if self.strategy.coordinated:  # parts of different epochs would lack the messages between them
-            epoch = min(max(own) for own in stored)
-            return [own[epoch] for own in stored]
+            epoch = min(max(positions) for positions in stored)
+            return [positions[epoch] for positions in stored]
         return self.oracle.newest_line(
-            [[*own.values(), *([] if who == failed else [present[who]])] for who, own in enumerate(stored)]
+            [[*positions.values(), *([] if who == failed else [present[who]])] for who, positions in enumerate(stored)]
         )
 
     def _judge(self, plan: Plan, failed: int) -> set[tuple[int, int]]:
-        """Judge and measure a plan. Returns job and hop of the turns that it undoes."""
+        """Check and measure a recovery plan. Return (job, hop) of the turns that it undoes."""
         states = [plan.line[node.me].state if node.me in plan.line else node.state for node in self.nodes]
         undone = self.oracle.roll_back(states, self._newest_line(failed))
         losses = self.losses
@@ -191,7 +196,7 @@ class World:
         losses.seconds += sum(self.script.jobs[job].hops[hop].seconds for job, hop, _ in undone)
         losses.back.add(
             max(
-                sum(each.number >= restore.checkpoint.number for each in self.nodes[who].checkpoints)
+                sum(checkpoint.number >= restore.checkpoint.number for checkpoint in self.nodes[who].checkpoints)
                 for who, restore in plan.line.items()
             )
         )
@@ -210,7 +215,7 @@ class World:
             node.resume(ready[node.me])
 
     def _end_recoveries(self) -> None:
-        for each in self._recoveries:
-            if not each.undone:
-                self.losses.recovery.add(max(self.now, each.running_at) - each.failed_at)
-        self._recoveries = [each for each in self._recoveries if each.undone]
+        for recovery in self._recoveries:
+            if not recovery.undone:
+                self.losses.recovery.add(max(self.now, recovery.running_at) - recovery.failed_at)
+        self._recoveries = [recovery for recovery in self._recoveries if recovery.undone]

@@ -1,6 +1,7 @@
-"""Runs one benchmark: ``python -m simulations.processes.bench NAME SETTINGS FILE`` writes its rows to FILE. Both are JSON.
+"""Runs one benchmark: ``python -m simulations.processes.bench NAME SETTINGS FILE``.
 
-Each benchmark has a process of its own, so that none inherits another's heap, collector thresholds or peak memory.
+SETTINGS is JSON, and the result rows are written to FILE as JSON. Each benchmark runs in its own process, so that none
+inherits another's heap, garbage collector thresholds or peak memory.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ def main() -> int:
     logging.basicConfig(level=logging.ERROR, format="%(levelname)s %(name)s %(message)s")
     try:
         rows = asyncio.run(run_benchmark(name, msgspec.json.decode(settings, type=Settings)))
-    except KeyboardInterrupt:  # the command has got it, too, and says so
+    except KeyboardInterrupt:  # the parent command is interrupted too, and reports it
         return 130
     Path(file).write_bytes(msgspec.json.encode(rows))
     return 0

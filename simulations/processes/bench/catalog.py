@@ -1,4 +1,7 @@
-"""The benchmarks by name, in the order in which they run. Each is a module with a docstring, `NAME` and ``async def run``."""
+"""The benchmarks, in run order. Each is a module with a docstring, `NAME` and ``async def run``.
+
+A peer is a third-party system that a benchmark compares against.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,7 @@ RETIRED: Final = {
     "cli-start": "solo-start",
     "simulator": "turn-path",
 }
-"""Names that scripts may still use -> the nearest benchmark that there is."""
+"""Removed benchmarks that scripts may still name -> the closest current benchmark."""
 
 
 def module_of(name: str) -> Any:  # noqa: ANN401 - a benchmark's module

@@ -1,4 +1,4 @@
-"""A participant process with many small agents that work all the time: ``python -m simulations.processes.bench.cells SPEC.json``."""
+"""A participant with many small, always active agents: ``python -m simulations.processes.bench.cells SPEC.json``."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class Spec(process.Spec, frozen=True, kw_only=True):
     cells: int = 0
 
     def make_agents(self) -> list[Agent]:
-        """Make the agents that this process hosts."""
+        """Create the agents that this process hosts."""
         return [Cell(f"{self.id}-{index}") for index in range(self.cells)]
 
 
@@ -33,7 +33,7 @@ class Cell(Agent, kind="cell"):
     ticks = value(int, default=0)
 
     async def on_start(self, ctx: Context) -> None:
-        """Fill the state, and start ticking at another time than the others."""
+        """Fill the state, and start ticking with a random phase."""
         self.data = (ctx.message_id * (STATE_BYTES // len(ctx.message_id) + 1))[:STATE_BYTES]
         ctx.after(TICK_SECONDS * ctx.message_id[0] / 256, Tick())
 

@@ -1,4 +1,4 @@
-"""``cleancut bench``."""
+"""``cleancut bench``: runs benchmarks, prints and saves their results, and optionally updates the docs' tables."""
 
 from __future__ import annotations
 
@@ -27,18 +27,19 @@ DOCUMENT_FORMAT: Final = 1
     "file",
     type=click.Path(dir_okay=False, path_type=Path),
     default=None,
-    help="Where the document with every sample goes. Default: bench-results/<time>.json.",
+    help="Output file for all samples. Default: bench-results/<time>.json.",
 )
-@click.option("--list", "only_list", is_flag=True, help="Name the benchmarks, measure nothing.")
+@click.option("--list", "only_list", is_flag=True, help="List the benchmarks without running them.")
 @click.option(
     "--peers-python",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="The Python of the environment that has the peers. Default: this one. Their servers are taken from PATH.",
+    help="Python interpreter in which the compared systems (peers) are installed. Default: this one. "
+    "Their servers must be on PATH.",
 )
 @click.option(
     "--write",
     is_flag=True,
-    help="Put the figures into docs/performance.md and README.md. Without NAME: run all that have a marked table there.",
+    help="Update the tables in docs/performance.md and README.md. Without NAME, run every benchmark that has one.",
 )
 def bench(
     *,
@@ -52,12 +53,12 @@ def bench(
 ) -> None:
     """Measure this machine: calls, messages, epochs and restarts.
 
-    Each result is a ratio to a reference that is measured in the same run, alternating with it over several cycles. The table
-    shows the median, the lowest and the highest. Absolute times prove nothing on a machine that others use, too. A bar is a
-    goal. The table says by how much one is missed, and the command still exits with 0.
+    Absolute times are unreliable on a shared machine, so each result is a ratio to a reference, measured alternately
+    over several cycles. The table shows the median, minimum and maximum. A bar is a performance target: the table
+    shows by how much it is missed, but the exit code is still 0.
 
-    NAME: run only these benchmarks; see --list. `peers` stands for those that compare with Restate, Temporal, DBOS, LangGraph and
-    Bytewax. A peer that is not installed is left out, with a line that says how to install it.
+    NAME selects benchmarks; see --list. `peers` selects those that compare with Restate, Temporal, DBOS, LangGraph and
+    Bytewax. A peer that is not installed is skipped, with instructions for installing it.
     """
     from simulations.processes.bench.catalog import GROUPS, NAMES, RETIRED, title_of
     from simulations.processes.bench.measure import Settings
@@ -72,12 +73,12 @@ def bench(
     for name in names:
         if name in RETIRED:
             click.echo(f"{name} is retired: run `cleancut bench {RETIRED[name]}` instead.", err=True)
-    alive = [name for name in names or NAMES if name not in RETIRED]
-    named = list(dict.fromkeys(each for name in alive for each in GROUPS.get(name, (name,))))
-    written = _with_tables(named, tiny=tiny) if write else []
-    named = written if write and not names else named
-    peers = _find_peers(named, str(peers_python.absolute()) if peers_python else sys.executable, write=write)
-    document = _measure(named, Settings(size="tiny" if tiny else "full" if full else "quick", peers=peers), written)
+    current = [name for name in names or NAMES if name not in RETIRED]
+    selected = list(dict.fromkeys(member for name in current for member in GROUPS.get(name, (name,))))
+    to_write = _with_tables(selected, tiny=tiny) if write else []
+    selected = to_write if write and not names else selected
+    peers = _find_peers(selected, str(peers_python.absolute()) if peers_python else sys.executable, write=write)
+    document = _measure(selected, Settings(size="tiny" if tiny else "full" if full else "quick", peers=peers), to_write)
     if file is None:
         file = Path("bench-results") / f"{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}.json"
     file.parent.mkdir(parents=True, exist_ok=True)
@@ -88,23 +89,23 @@ def bench(
 
 
 def _with_tables(names: list[str], *, tiny: bool) -> list[str]:
-    """Those benchmarks whose figures can be written."""
+    """Return the benchmarks that have a marked table on the performance page."""
     from simulations.processes.bench import table
 
     if tiny:
-        raise click.UsageError("the numbers of --tiny mean nothing, so --write does not take them")
+        raise click.UsageError("the numbers of --tiny mean nothing, so it cannot be combined with --write")
     if table.written_in(table.README, table.HEADLINES) is None:
         raise click.UsageError(f"--write finds no table in {table.README}; run it in the root of Cleancut's repository")
     marked = [name for name in names if table.written_in(table.PERFORMANCE, name) is not None]
     if not marked:
         raise click.UsageError(
-            f"{table.PERFORMANCE} has no marked table for these; `cleancut bench --write` renews all"
+            f"{table.PERFORMANCE} has no marked table for these benchmarks; `cleancut bench --write` updates all tables"
         )
     return marked
 
 
 def _find_peers(names: list[str], python: str, *, write: bool) -> dict[str, Peer]:
-    """Name what is missing, before minutes are spent."""
+    """Locate the peers, and report missing ones before any time is spent measuring."""
     from simulations.processes.bench.catalog import PEERS_OF
     from simulations.processes.bench.installed import find
 
@@ -115,11 +116,11 @@ def _find_peers(names: list[str], python: str, *, write: bool) -> dict[str, Peer
     for line in missing:
         click.echo(line, err=True)
     if write and missing:
-        raise click.ClickException("--write needs all peers; if another environment has them, give --peers-python")
+        raise click.ClickException("--write needs all peers; if another environment has them, pass --peers-python")
     return peers
 
 
-def _measure(names: list[str], settings: Settings, written: list[str]) -> dict[str, Any]:
+def _measure(names: list[str], settings: Settings, to_write: list[str]) -> dict[str, Any]:
     """Run each benchmark in a process of its own, and print its rows at once."""
     import msgspec
 
@@ -149,12 +150,12 @@ def _measure(names: list[str], settings: Settings, written: list[str]) -> dict[s
             code = _run([*command, str(out)], environment())
             took = time.monotonic() - began
             if code or not out.exists():
-                click.echo(f"{name}: ended with {code} and no result", err=True)
+                click.echo(f"{name}: exited with code {code} and no result", err=True)
                 document["failed"].append(name)
                 continue
             rows = msgspec.json.decode(out.read_bytes(), type=list[Row])
             _tell(name, rows, took)
-            if rows and name in written:
+            if rows and name in to_write:
                 table.write(name, table.table(rows, document["machine"]))
                 click.echo(f"  Written into {table.PERFORMANCE}.")
             document["benchmarks"].append(
@@ -168,7 +169,7 @@ def _measure(names: list[str], settings: Settings, written: list[str]) -> dict[s
 
 
 def _run(command: list[str], variables: dict[str, str]) -> int:
-    """After Ctrl-C, `subprocess.run` would kill the benchmark before that has ended its servers."""
+    """Run a benchmark and wait for it. On Ctrl-C, `subprocess.run` would kill it before it stops its servers."""
     child = subprocess.Popen(command, env=variables)  # noqa: S603 - our own module in our own interpreter
     try:
         return child.wait()

@@ -1,4 +1,7 @@
-"""Finds the peers. They may have an environment of their own, because Cleancut does not depend on them."""
+"""Locates the peers, the third-party systems that benchmarks compare against.
+
+They may be installed in a separate environment, because Cleancut does not depend on them.
+"""
 
 from __future__ import annotations
 
@@ -26,6 +29,7 @@ class Needs(NamedTuple):
     packages: tuple[str, ...]
     server: str = ""
     how: str = ""
+    """The command that installs the server."""
 
 
 PEERS: Final = {
@@ -49,17 +53,17 @@ print(json.dumps({name: each.version for name in sys.argv[1:] for each in m.dist
 
 
 def find(python: str, wanted: Iterable[str]) -> tuple[dict[str, Peer], list[str]]:
-    """The peers that can run with this interpreter, and for each other one a line that says how to install it.
+    """Return the peers available to this interpreter, and an install hint for each missing one.
 
     Raises:
-        ValueError: It is no interpreter.
+        ValueError: `python` is not a Python interpreter.
     """
     packages = [package for needs in PEERS.values() for package in needs.packages]
     try:
         versions = json.loads(_output(python, "-c", _VERSIONS, *packages))
     except ValueError:
-        raise ValueError(f"{python} does not run as Python; name bin/python of the peers' environment") from None
-    found, missing = {}, []
+        raise ValueError(f"{python} does not run as Python; pass bin/python of the peers' environment") from None
+    available, missing = {}, []
     for name in wanted:
         needs, steps = PEERS[name], []
         if absent := [package for package in needs.packages if package not in versions]:
@@ -75,16 +79,16 @@ def find(python: str, wanted: Iterable[str]) -> tuple[dict[str, Peer], list[str]
             missing.append(f"{name} is left out: {', and '.join(steps)}.")
         else:
             label = needs.label.format(versions[needs.packages[0]], *numbers)
-            found[name] = Peer(label, python, server)
-    return found, missing
+            available[name] = Peer(label, python, server)
+    return available, missing
 
 
 def server_of(peer: str) -> str:
-    """The program of a peer's server; "": it is not installed."""
+    """Return the path of a peer's server executable, or "" if it is not installed."""
     # Debian keeps PostgreSQL's server out of PATH.
     path = os.pathsep.join(map(str, (*os.get_exec_path(), *Path("/usr/lib/postgresql").glob("*/bin"))))
-    found = shutil.which(PEERS[peer].server, path=path)
-    return "" if found is None else str(Path(found).resolve())
+    executable = shutil.which(PEERS[peer].server, path=path)
+    return "" if executable is None else str(Path(executable).resolve())
 
 
 def _output(*command: str) -> str:

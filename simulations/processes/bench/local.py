@@ -78,7 +78,7 @@ class LocalParticipants:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """End all participants."""
+        """Stop all participants and the coordinator."""
         for participant in self._started:
             await participant.__aexit__(kind, error, trace)
         await self.coordinator.close()

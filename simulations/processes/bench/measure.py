@@ -1,8 +1,8 @@
 """How benchmarks measure and report.
 
-Other programs use the machine, too, so an absolute time proves nothing. Each benchmark measures a reference in the same run,
-alternating with the measured code over several cycles, and reports the median and the spread of the cycles' ratios. The JSON
-document has every sample, the machine and the versions.
+Absolute times are unreliable on a shared machine. Each benchmark therefore measures a reference in the same run,
+alternating with the measured code over several cycles, and reports the median and range of the ratios. A *bar* is the
+target for a ratio. The JSON document contains every sample, the machine and the library versions.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ Size = Literal["tiny", "quick", "full"]
 
 
 class Peer(msgspec.Struct, frozen=True):
-    """Another system, as it is installed here."""
+    """An installed third-party system to compare against."""
 
     label: str
     """Its name and version."""
@@ -54,7 +54,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     size: Size = "quick"
     """``tiny`` only shows that a benchmark works. Its numbers mean nothing."""
     peers: dict[str, Peer] = {}
-    """Those that are installed, by name."""
+    """The installed peers, by name."""
 
     def pick(self, tiny: T, quick: T, full: T) -> T:
         """The one of three values that belongs to this size."""
@@ -67,7 +67,7 @@ class Row(msgspec.Struct, kw_only=True):
     benchmark: str
     case: str
     metric: str
-    """What the ratio divides by what."""
+    """Describes the ratio, as "numerator / denominator"."""
     ratio: float
     """Median of the cycles' ratios."""
     low: float
@@ -180,24 +180,24 @@ def rows_beside_peers(
 
 
 async def in_turns(measures: Mapping[str, Callable[[], Awaitable[T]]], cycles: int) -> dict[str, list[T]]:
-    """Run one after the other. Each cycle begins with another one."""
-    found: dict[str, list[T]] = {name: [] for name in measures}
+    """Run each measurement once per cycle, rotating the order between cycles."""
+    results: dict[str, list[T]] = {name: [] for name in measures}
     order = list(measures)
     for _ in range(cycles):
         for name in order:
-            found[name].append(await measures[name]())
+            results[name].append(await measures[name]())
         order.append(order.pop(0))
-    return found
+    return results
 
 
 async def interleave(
     measured: Callable[[], Awaitable[T]], reference: Callable[[], Awaitable[T]], cycles: int
 ) -> list[tuple[T, T]]:
-    """Run both alternately, in swapped order each cycle, after one cycle that does not count."""
+    """Run both alternately, swapping their order each cycle, after one warm-up cycle."""
     await measured()
     await reference()
-    found = await in_turns({"measured": measured, "reference": reference}, cycles)
-    return list(zip(*found.values(), strict=True))
+    results = await in_turns({"measured": measured, "reference": reference}, cycles)
+    return list(zip(*results.values(), strict=True))
 
 
 def median(values: Sequence[float]) -> float:
@@ -254,10 +254,10 @@ def _processor() -> str:
 def _fsync_ms() -> float:
     """Median time of a 4 KB write with fsync. It distinguishes fast disks from slow ones."""
     with scratch_folder() as folder, (folder / "probe").open("wb", buffering=0) as file:
-        taken = []
+        durations = []
         for _ in range(16):
             began = time.perf_counter()
             file.write(b"x" * 4096)
             os.fsync(file.fileno())
-            taken.append(time.perf_counter() - began)
-    return round(1000 * statistics.median(taken), 3)
+            durations.append(time.perf_counter() - began)
+    return round(1000 * statistics.median(durations), 3)

@@ -26,7 +26,7 @@ class Page(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Rewrite(msgspec.Struct, frozen=True):
-    """Order to an agent: give these pages other contents."""
+    """Tells an agent to replace the contents of these pages."""
 
     pages: tuple[int, ...]
     seed: int
@@ -42,10 +42,10 @@ class Notebook(Agent, kind="notebook"):
         self.pages.update({page.number: page for page in pages})
 
     @handler
-    async def on_rewrite(self, ctx: Context, order: Rewrite) -> None:
+    async def on_rewrite(self, ctx: Context, rewrite: Rewrite) -> None:
         """Change the pages that the message names."""
-        source = random.Random(order.seed)  # noqa: S311 - contents only
-        for number in order.pages:
+        source = random.Random(rewrite.seed)  # noqa: S311 - contents only
+        for number in rewrite.pages:
             self.pages[number] = make_page(number, source)
 
 

@@ -25,7 +25,7 @@ _TICKS = os.sysconf("SC_CLK_TCK")
 
 
 class Processes:
-    """One coordinator, and two participants that pass parcels to each other, in an empty folder; an async context manager."""
+    """An async context manager for one coordinator and two participants that exchange messages."""
 
     def __init__(self, folder: Path) -> None:
         self._names = ["p0", "p1"]
@@ -44,7 +44,7 @@ class Processes:
                     id=me,
                     other=other,
                     cluster=cluster.name,
-                    coordinators=tuple(each.http for each in cluster.coordinators),
+                    coordinators=tuple(coordinator.http for coordinator in cluster.coordinators),
                     store=cluster.store,
                     secret_file=cluster.secret_file,
                 )
@@ -67,13 +67,13 @@ class Processes:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """End all processes."""
+        """Stop all processes."""
         for child in self._participants:
             await child.stop()
         await self.cluster.stop()
 
     async def throw(self, count: int) -> None:
-        """Send so many messages, which are passed on for ever."""
+        """Inject `count` messages, which then circulate indefinitely."""
         await self._ask(self._participants[0], f"throw {count}")
 
     async def read(self) -> tuple[float, int]:
@@ -83,7 +83,9 @@ class Processes:
 
     def coordinator_cpu(self) -> float:
         """CPU seconds of all coordinators, in the kernel's ticks of 10 ms."""
-        return sum(_cpu_of(each.child.pid) for each in self.cluster.coordinators if each.child is not None)
+        return sum(
+            _cpu_of(coordinator.child.pid) for coordinator in self.cluster.coordinators if coordinator.child is not None
+        )
 
     async def set_policy(self, interval_ms: int) -> None:
         """Set the interval between epochs; 0: no epochs."""

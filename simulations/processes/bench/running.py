@@ -1,4 +1,4 @@
-"""Starts the programs of `simulations.processes.bench.programs` and the peers' servers, and ends them."""
+"""Starts and stops the programs in `simulations.processes.bench.programs`, and the servers of compared systems."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _NOT_INHERITED: Final = (
     *("AWS_", "BYTEWAX_", "CLEANCUT_", "DBOS", "LANGCHAIN_", "LANGSMITH_", "OTEL_", "PG", "RESTATE_", "TEMPORAL_"),
     *("ALL_PROXY", "HTTP_PROXY", "HTTPS_PROXY", "PYTHONDONTWRITEBYTECODE"),
 )
-"""These could change a program's settings, send its traffic off this machine, or add Python's compiler to each start."""
+"""Variables that could change settings, send traffic off this machine, or add bytecode compilation to each start."""
 
 
 def environment() -> dict[str, str]:
@@ -72,12 +72,12 @@ async def running(
     user: str | None = None,
     end_with: signal.Signals = signal.SIGKILL,
 ) -> AsyncIterator[Program]:
-    """Run a program in a folder, and end it and its children with a signal. All that a `server` prints goes to its log."""
-    words, log = list(map(str, command)), folder / f"{os.urandom(4).hex()}.log"
+    """Run a program in a folder, and signal its process group on exit. A `server`'s stdout also goes to its log."""
+    arguments, log = list(map(str, command)), folder / f"{os.urandom(4).hex()}.log"
     path = os.pathsep.join(filter(None, (str(PROGRAMS.parent), os.environ.get("PYTHONPATH"))))
     with log.open("wb") as errors:
         child = await asyncio.create_subprocess_exec(
-            *words,
+            *arguments,
             cwd=folder,
             env={**environment(), "PYTHONPATH": path, **(variables or {})},
             stdin=subprocess.PIPE,
@@ -88,7 +88,7 @@ async def running(
             user=user,
         )
     try:
-        yield Program(child, " ".join(words), log)
+        yield Program(child, " ".join(arguments), log)
     finally:
         if child.returncode is None:
             with suppress(ProcessLookupError):

@@ -1,4 +1,4 @@
-"""A bucket in memory on loopback, with as much of S3 as a cluster uses. It delays each request, and notes its times."""
+"""An in-memory S3 server on loopback, limited to what a cluster uses. It delays and times each request."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 def in_a_row(requests: Iterable[tuple[float, float]]) -> int:
-    """The most requests of which each began after the one before had ended."""
+    """Return the length of the longest chain of non-overlapping (start, end) requests."""
     count, free = 0, 0.0
     for began, ended in sorted(requests, key=lambda times: times[1]):
         if began >= free:
@@ -26,7 +26,7 @@ def in_a_row(requests: Iterable[tuple[float, float]]) -> int:
 
 
 class Bucket(ThreadingHTTPServer):
-    """The objects, the seconds that a request takes, and the begin and end of each request so far."""
+    """Holds the objects, the delay per request in seconds, and each request's start and end time."""
 
     request_queue_size = 1024
 
@@ -39,7 +39,7 @@ class Bucket(ThreadingHTTPServer):
 
 @contextmanager
 def slow_bucket() -> Iterator[Bucket]:
-    """Serve a bucket. Meanwhile every ``s3://`` store of this process and its children is that one."""
+    """Serve a bucket, and point every ``s3://`` store of this process and its children at it."""
     before = dict(os.environ)
     with Bucket() as bucket:
         threading.Thread(target=bucket.serve_forever, args=(0.05,), daemon=True).start()
@@ -67,7 +67,7 @@ class _Request(BaseHTTPRequestHandler):
         body = self.rfile.read(int(self.headers.get("content-length", 0)))
         time.sleep(bucket.delay)
         status, data, headers = self._answer(bucket.objects, body)
-        if "/audit/" not in self.path:  # those belong to the operator's order, and the policy's epochs have none
+        if "/audit/" not in self.path:  # only manually triggered epochs write audit records, so exclude them
             bucket.requests.append((began, time.perf_counter()))
         self.send_response(status)
         headers |= {"ETag": '"1"', "Last-Modified": self.date_time_string(), "Content-Length": str(len(data))}

@@ -1,7 +1,7 @@
 """One participant with a scripted coordinator, which takes a cut whenever a benchmark asks for one.
 
-If the last epoch was committed, the next cut writes only what has changed. If it was aborted, the next cut is a full one again. So
-a full cut can be measured many times without changing the state in between.
+After a committed epoch, the next snapshot is incremental. After an aborted one, it is a full snapshot again, so full
+snapshots can be measured repeatedly without changing the state.
 """
 
 from __future__ import annotations
@@ -36,13 +36,13 @@ DEADLINE_NS = 600_000_000_000
 
 
 class SoloControl:
-    """Plays the coordinator, in the participant's own loop. Epochs may overlap. They end in the order of their numbers."""
+    """A fake coordinator on the participant's event loop. Epochs may overlap, but finish in order."""
 
     def __init__(self) -> None:
         self._sink: ControlListener | None = None
         self._waiting: dict[int, asyncio.Future[LocalReport]] = {}
         self._outcomes: dict[int, LocalReport | EpochFailed] = {}
-        """Each waits here until all earlier epochs have theirs."""
+        """Outcomes that are held back until all earlier epochs have one."""
         self._newest = 0
         self._ended = 0
 
@@ -125,5 +125,5 @@ class SoloParticipant:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """End the participant."""
+        """Stop the participant."""
         await self.participant.__aexit__(kind, error, trace)

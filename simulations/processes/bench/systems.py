@@ -1,4 +1,7 @@
-"""Starts Cleancut and its peers with the same counters, and times calls to them. All listen on loopback, without telemetry."""
+"""Starts the same counter application on Cleancut and on the compared systems (peers), and times calls to it.
+
+All servers listen on loopback, with telemetry disabled.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,7 @@ if TYPE_CHECKING:
 _START_SECONDS: Final = 120
 _POLL_SECONDS: Final = 0.1
 _DISK: Final = struct.Struct("QQ")
-"""What `slow_syncs.c` shares: the syncs so far, and the microseconds that it adds to each."""
+"""Memory shared with `slow_syncs.c`: the number of syncs so far, and the microseconds to add to each."""
 _RESTATE: Final = """
 disable-telemetry = true
 listen-mode = "tcp"
@@ -44,7 +47,7 @@ ingress.bind-address = "127.0.0.1:{}"
 
 
 class Systems:
-    """The processes of one benchmark. A method that starts a system returns the program that takes its orders."""
+    """The processes of one benchmark. Each method that starts a system returns the program that generates its load."""
 
     def __init__(self, stack: AsyncExitStack) -> None:
         self._stack = stack
@@ -54,11 +57,11 @@ class Systems:
         self._disk = mmap.mmap(-1, _DISK.size)
 
     async def control_syncs(self) -> bool:
-        """Make it possible to slow the syncs of what starts from now on. If that cannot be done, say so and return False."""
+        """Preload the fsync delay library into programs started from now on. If unsupported, warn and return False."""
         if sys.platform != "linux" or not shutil.which("cc"):
             sys.stderr.write("Slower syncs are left out: they need Linux and a C compiler (`apt-get install gcc`).\n")
             return False
-        # LD_PRELOAD takes no path with a blank, which the working directory may have.
+        # LD_PRELOAD cannot handle spaces in a path, and the working directory may contain some.
         folder = Path(self._stack.enter_context(tempfile.TemporaryDirectory()))
         await run_to_end(["cc", "-O2", "-shared", "-fPIC", "-o", "slow.so", PROGRAMS / "slow_syncs.c"], folder)
         with (folder / "disk").open("w+b") as file:
@@ -85,10 +88,10 @@ class Systems:
         return 1000 * median(took)
 
     async def per_second(self, caller: Program, seconds: float, clients: int) -> float:
-        """The calls a second of many clients."""
+        """Return the calls per second achieved by concurrent clients."""
         caller.order(f"0 {clients} {seconds}")
-        found = json.loads(await caller.line())
-        return len(found["took"]) / float(found["seconds"])
+        timings = json.loads(await caller.line())
+        return len(timings["took"]) / float(timings["seconds"])
 
     def folder(self) -> Path:
         """A new folder."""
@@ -121,7 +124,8 @@ class Systems:
     async def restate(self, peer: Peer) -> Program:
         """Restate's server, the service, and a caller over HTTP."""
         node, admin, ingress, service = free_ports(4)
-        (folder := self.folder()).joinpath("restate.toml").write_text(_RESTATE.format(node, admin, ingress))
+        folder = self.folder()
+        (folder / "restate.toml").write_text(_RESTATE.format(node, admin, ingress))
         server = await self._server([peer.server, "--config-file", "restate.toml"], folder)
         program = await self._server(python_program("restate_counter", service, python=peer.python), folder)
         await _until(server, partial(_request, "GET", f"{admin}/health"))
@@ -148,7 +152,8 @@ class Systems:
     async def postgres(self, program: str) -> str:
         """Start PostgreSQL with its defaults. Returns its URL."""
         (port,), folder, programs = free_ports(1), self.folder(), Path(program).parent
-        if user := ("nobody" if os.geteuid() == 0 else None):  # it refuses to run as root
+        user = "nobody" if os.geteuid() == 0 else None  # PostgreSQL refuses to run as root
+        if user:
             shutil.chown(folder, user)
         setup = [programs / "initdb", "--no-sync", "--no-locale", "-E", "UTF8", "-U", "postgres", "data"]
         await run_to_end(setup, folder, user=user)
@@ -165,13 +170,13 @@ class Systems:
 
 @asynccontextmanager
 async def systems() -> AsyncIterator[Systems]:
-    """At the end, all that was started is ended and its folders are deleted."""
+    """Yield a `Systems`. On exit, stop its processes and delete their folders."""
     async with AsyncExitStack() as stack:
         yield Systems(stack)
 
 
 async def _until(server: Program, attempt: Callable[[], Awaitable[object]]) -> None:
-    """Try something until a server that starts lets it succeed."""
+    """Retry `attempt` until the starting server is ready. Raise if the server exits or times out."""
     with suppress(TimeoutError):
         async with asyncio.timeout(_START_SECONDS):
             while server.process.returncode is None:
@@ -182,6 +187,6 @@ async def _until(server: Program, attempt: Callable[[], Awaitable[object]]) -> N
     raise server.failure()
 
 
-async def _request(method: str, place: str, body: object = None) -> None:
-    async with aiohttp.request(method, f"http://127.0.0.1:{place}", json=body, raise_for_status=True):
+async def _request(method: str, port_and_path: str, body: object = None) -> None:
+    async with aiohttp.request(method, f"http://127.0.0.1:{port_and_path}", json=body, raise_for_status=True):
         pass

@@ -1,4 +1,7 @@
-"""Figures as text: a table for each benchmark in docs/performance.md, and the README's excerpt of these."""
+"""Formats benchmark results, and rewrites their tables in docs/performance.md and the excerpt in the README.
+
+Each table sits between marker comments. A bar is a performance target, and a peer is a compared third-party system.
+"""
 
 from __future__ import annotations
 
@@ -17,9 +20,9 @@ if TYPE_CHECKING:
 PERFORMANCE: Final = Path("docs/performance.md")
 README: Final = Path("README.md")
 HEADLINES: Final = "peers"
-"""The name in the README's mark."""
+"""The name in the README's marker comment."""
 MACHINES: Final = ""
-"""The mark without a name, where the performance page says on what it was measured."""
+"""The unnamed marker, where the performance page describes the hardware."""
 _CALLS: Final = ("call-http", "call-folder", "call-postgres")
 
 
@@ -50,7 +53,10 @@ def bar_of(row: Row) -> str:
 
 def measured_on(machine: Mapping[str, Any]) -> str:
     """A line about the machine."""
-    line = "Measured on {cores} cores ({processor}) with Python {python}{build}, an fsync of {fsync_ms:.2g} ms, and a load average of {load[0]:.1f} before the run."
+    line = (
+        "Measured on {cores} cores ({processor}) with Python {python}{build}, an fsync of {fsync_ms:.2g} ms, "
+        "and a load average of {load[0]:.1f} before the run."
+    )
     busy = " The machine was busy, so the times say little." if machine["load"][0] > (machine["cores"] or 1) else ""
     build = " (an optimized build)" if machine.get("optimized") else " (not known to be an optimized build)"
     return line.format(build=build, **machine) + busy
@@ -125,13 +131,13 @@ def _block(name: str) -> re.Pattern[str]:
 
 
 def written_in(page: Path, name: str) -> str | None:
-    """What stands between a benchmark's marks; None: the page or these marks are not there."""
-    found = _block(name).search(page.read_text(encoding="utf-8")) if page.is_file() else None
-    return None if found is None else found[0].strip()
+    """Return the text between a benchmark's markers, or None if the page or the markers are missing."""
+    match = _block(name).search(page.read_text(encoding="utf-8")) if page.is_file() else None
+    return None if match is None else match[0].strip()
 
 
 def write(name: str, text: str) -> None:
-    """Put a benchmark's table into the performance page below the working directory, and renew the README's."""
+    """Write a benchmark's table to the performance page, relative to the working directory, and update the README."""
     _replace(PERFORMANCE, name, text)
     _replace(PERFORMANCE, MACHINES, machines_of_page())
     _replace(README, HEADLINES, headlines())

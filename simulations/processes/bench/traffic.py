@@ -1,8 +1,8 @@
-"""One participant process of the path-overhead benchmark: ``python -m simulations.processes.bench.traffic SPEC.json``.
+"""A participant of the path-overhead benchmark: ``python -m simulations.processes.bench.traffic SPEC.json``.
 
-Its agent keeps 500 KB of state, 5,000 values of 100 bytes. Each message that it handles replaces one of them and is passed on
-to the other process's agent. Commands come on standard input, one word a line, and are answered by one line each:
-``throw N`` (put N messages under way), ``read`` (CPU seconds of this process and turns so far).
+Its agent holds 500 KB of state, as 5,000 values of 100 bytes. Each message replaces one value and is forwarded to the
+other process's agent. Each line on standard input is a command, and gets a one-line reply: ``throw N`` injects N
+messages, and ``read`` reports this process's CPU seconds and turn count.
 """
 
 from __future__ import annotations
@@ -72,9 +72,9 @@ async def run(spec: Spec) -> None:
         await participant.wait_member()
         _answer({"ready": spec.id})
         while line := await reader.readline():
-            word, *rest = line.decode().split()
-            if word == "throw":
-                for number in range(int(rest[0])):
+            command, *arguments = line.decode().split()
+            if command == "throw":
+                for number in range(int(arguments[0])):
                     content = number.to_bytes(4, "big") * (VALUE_BYTES // 4)
                     participant.ingest_nowait(f"keeper/{spec.id}", Parcel(number * 7 % VALUES, content))
             _answer({"cpu": time.process_time(), "turns": participant.statistics()["turns"]})

@@ -1,4 +1,4 @@
-"""``python -m simulations.chaos``."""
+"""``python -m simulations.chaos``: selects a chaos test, runs it and prints its result."""
 
 from __future__ import annotations
 
@@ -25,41 +25,41 @@ from simulations.processes.chaos.run import host_names, run
 @click.option(
     "--seconds",
     type=click.FloatRange(1, 86_400),
-    help=f"Of failures [{SECONDS:g}; with --database or --routine, {one_url.SECONDS:g}].",
+    help=f"Duration of the fault phase [{SECONDS:g}; with --database or --routine, {one_url.SECONDS:g}].",
 )
-@click.option("--seed", type=int, default=None, help="Of the failures. Without it: another one each time; it is said.")
+@click.option("--seed", type=int, default=None, help="Seed for the failures. Default: a random seed, which is printed.")
 @click.option("--participants", type=click.IntRange(2, 16), default=4, show_default=True, help="Participant processes.")
 @click.option(
     "--transport",
     type=click.Choice(["websocket", "mqtt"]),
     default="websocket",
     show_default=True,
-    help="What carries the messages; mqtt starts a mosquitto of its own.",
+    help="Message transport; mqtt starts its own mosquitto broker.",
 )
 @click.option(
     "--dir",
     "folder",
     type=click.Path(file_okay=False, path_type=Path),
     default=None,
-    help="Where everything is put, and stays. Without it: a temporary folder, which stays if something was wrong.",
+    help="Folder for data and logs, kept afterwards. Default: a temporary folder, kept only if a check fails.",
 )
-@click.option("--store", help="Where the epochs go, and stay: a folder, s3://bucket/prefix or another store's URL.")
+@click.option("--store", help="Epoch store, kept afterwards: a folder, s3://bucket/prefix or another store's URL.")
 @click.option(
     "--hosts",
     is_flag=True,
-    help="Give each process a network namespace, and let the network fail in place of the processes. Needs root, ip and nft.",
+    help="Give each process a network namespace, and inject network faults instead of crashes. Needs root, ip and nft.",
 )
 @click.option(
     "--log",
     type=click.Choice(["disk", "postgres"]),
     default="disk",
     show_default=True,
-    help="Where participants keep their logs. postgres, with --hosts, starts a server, and lets hosts vanish for good.",
+    help="Where participants keep their logs. postgres (with --hosts) starts a server and destroys hosts permanently.",
 )
 @click.option(
     "--database",
     is_flag=True,
-    help="Run workers with database= on such hosts. They vanish, stand still and are deployed, and their PostgreSQL fails over.",
+    help="Run workers with database= in network namespaces, with lost hosts, pauses, deploys and PostgreSQL failovers.",
 )
 @click.option(
     "--routine",
@@ -67,8 +67,10 @@ from simulations.processes.chaos.run import host_names, run
     help="Only deploys, scaling, pauses and database maintenance, on loopback. Counts what needs an operator. "
     "Needs PostgreSQL's programs, but not root.",
 )
-@click.option("--durability", type=click.Choice(["epoch", "turn"]), help="Of the cluster [epoch; with postgres, turn].")
-@click.option("--json", "as_json", is_flag=True, help="One JSON document at the end, nothing else on standard output.")
+@click.option(
+    "--durability", type=click.Choice(["epoch", "turn"]), help="Durability mode [epoch; with postgres, turn]."
+)
+@click.option("--json", "as_json", is_flag=True, help="Print only a final JSON document on standard output.")
 def main(
     *,
     seconds: float | None,
@@ -84,9 +86,9 @@ def main(
     durability: str | None,
     as_json: bool,
 ) -> None:
-    """Kill, freeze and double the processes of a whole cluster, then check whether anything was lost or done twice.
+    """Kill, freeze and duplicate the processes of a cluster, then check whether anything was lost or done twice.
 
-    Exit code 4: something was lost or done twice, or with --hosts, a failure was not told,
+    Exit code 4: something was lost or done twice, or with --hosts, a failure was not reported,
     or with --routine, an operator was needed.
     """
     if routine and any((hosts, database, store, durability, log != "disk", transport != "websocket")):
@@ -101,7 +103,7 @@ def main(
     seconds = seconds or (one_url.SECONDS if database or routine else SECONDS)
     if hosts and (transport == "mqtt" or "://" in (store or "").removeprefix("file://")):
         raise click.UsageError(
-            "the hosts of --hosts reach no broker and no server: use websocket, and a folder as store"
+            "with --hosts, processes cannot reach a broker or remote store: use websocket, and a folder as store"
         )
     if log == "postgres" and not hosts:
         raise click.UsageError("--log postgres needs --hosts")
@@ -110,7 +112,7 @@ def main(
         network = Network(names) if hosts else None
     except ConfigError as error:
         raise click.ClickException(str(error)) from None
-    made = folder is None
+    is_temporary = folder is None
     if folder is None:
         folder = Path(tempfile.mkdtemp(prefix="cleancut-chaos-"))
     else:
@@ -118,13 +120,13 @@ def main(
         if any(folder.iterdir()):
             raise click.UsageError(f"--dir {folder} is not empty")
     seed = secrets.randbelow(1 << 32) if seed is None else seed
-    say = lambda line: click.echo(line, err=as_json)  # noqa: E731 - progress is not the document
+    report = lambda line: click.echo(line, err=as_json)  # noqa: E731 - progress is not the document
     folder = folder.resolve()
 
     async def work() -> Outcome:
         if routine:
             outcome = Outcome(seed=seed, participants=participants, transport=transport)
-            await RoutineRun(folder, outcome, say).run(seconds)
+            await RoutineRun(folder, outcome, report).run(seconds)
             return outcome
         if network is None or (log == "disk" and not database):
             return await run(
@@ -136,12 +138,12 @@ def main(
                 store=store,
                 durability=durability or "epoch",
                 network=network,
-                say=say,
+                say=report,
             )
         outcome = Outcome(seed=seed, participants=participants, coordinators=0 if database else 3, transport=transport)
         epochs = Path.cwd() / (folder_of(store or str(folder / "store")) or "")
         kind = one_url.OneUrl if database else fleet.Fleet
-        await kind(folder, network, outcome, say).run(seconds, str(epochs), durability or "turn")
+        await kind(folder, network, outcome, report).run(seconds, str(epochs), durability or "turn")
         return outcome
 
     try:
@@ -152,7 +154,7 @@ def main(
         click.echo(msgspec.json.encode(outcome).decode())
     else:
         _print_summary(outcome, folder)
-    if made and outcome.consistent:
+    if is_temporary and outcome.consistent:
         shutil.rmtree(folder, ignore_errors=True)
     sys.exit(0 if outcome.consistent else 4)
 
@@ -160,7 +162,8 @@ def main(
 def _print_summary(outcome: Outcome, folder: Path) -> None:
     events = "failures" if outcome.interventions is None else "operations"
     click.echo(
-        f"{sum(outcome.faults.values())} {events}, {outcome.rollbacks} rollbacks, {outcome.epochs_committed} epochs committed, "
+        f"{sum(outcome.faults.values())} {events}, {outcome.rollbacks} rollbacks, "
+        f"{outcome.epochs_committed} epochs committed, "
         f"{outcome.charges} charges: {outcome.charges_duplicated} twice, {outcome.charges_lost} lost"
     )
     if outcome.inputs:

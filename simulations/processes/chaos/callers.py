@@ -1,4 +1,8 @@
-"""The clients of a fleet, and the verdict. It rests on what they were told and on the bank's ledger."""
+"""Client load and final checks for the fleet chaos tests.
+
+Callers place orders with customer agents. Each agent charges an external bank and appends a `Line` to its order book.
+At the end, the acknowledgements and replies that callers received are compared with the books and the bank's ledger.
+"""
 
 from __future__ import annotations
 
@@ -22,21 +26,21 @@ if TYPE_CHECKING:
 
 CALLERS: Final = 12
 ORDERS_OF_A_CUSTOMER: Final = 40
-"""Then its caller goes on with a new one, and it falls asleep."""
+"""After this many orders, a caller moves to a new customer agent, and the old one goes to sleep."""
 PAUSE_MS: Final = (50, 600)
 ANSWER_SECONDS: Final = 60.0
 
 
 @dataclass
 class Records:
-    """What the callers were told."""
+    """The acknowledgements, replies and errors that the callers received."""
 
     acknowledged: dict[str, str] = field(default_factory=dict)
     """Order -> its customer."""
     replies: dict[str, list[Line]] = field(default_factory=dict)
-    """Order -> the first reply to its call, and those that came when it was asked again."""
+    """Order -> the first reply to its call, followed by the replies to repeats of that call."""
     errors: dict[str, str] = field(default_factory=dict)
-    """Order -> what came in place of an answer."""
+    """Order -> the error that its request raised."""
 
     def problems(self, books: Mapping[str, Sequence[Line]], charges: Sequence[Charge]) -> list[str]:
         """Compare with each customer's book at the end, and with the bank's ledger."""
@@ -45,10 +49,10 @@ class Records:
         charged = Counter(charge.order for charge in charges)
         receipts = {(charge.order, charge.receipt) for charge in charges}
         wrong = {
-            "acknowledged, and lost": [each[0] for each in self.acknowledged.items() if not booked[each]],
+            "acknowledged, and lost": [item[0] for item in self.acknowledged.items() if not booked[item]],
             "handled more than once": [order for (order, _), count in booked.items() if count > 1],
             "answered, and undone or changed": [
-                order for order, told in self.replies.items() if set(told) != {lines.get(order)}
+                order for order, replies in self.replies.items() if set(replies) != {lines.get(order)}
             ],
             "charged more than once": [order for order, count in charged.items() if count > 1],
             "charged, and in no book": [order for order in charged if order not in lines],
@@ -57,11 +61,11 @@ class Records:
             ],
             "not answered": [f"{name} ({error})" for name, error in self.errors.items()],
         }
-        return [f"{len(names)} {what}: {some(names)}" for what, names in wrong.items() if names]
+        return [f"{len(names)} {problem}: {some(names)}" for problem, names in wrong.items() if names]
 
 
 class Callers:
-    """Each buys for a customer of its own, by a call or by plain input. So those of healthy hosts go on during a failure."""
+    """Concurrent callers, each with its own customer, so that those on healthy hosts continue during a failure."""
 
     def __init__(self, client: Client, seed: int) -> None:
         self.records = Records()
@@ -73,13 +77,13 @@ class Callers:
         self._tasks = [asyncio.create_task(self._buy(seed, number)) for number in range(CALLERS)]
 
     async def _buy(self, seed: int, caller: int) -> None:
-        draws = stream(seed, f"caller-{caller}")
+        random = stream(seed, f"caller-{caller}")
         for number in itertools.takewhile(lambda _: not self._ending, itertools.count()):
             order, customer = f"order-{caller}-{number}", f"customer/{caller}-{number // ORDERS_OF_A_CUSTOMER}"
             self._waiting[caller] = time.monotonic()
-            await self._post(order, customer, call=draws.below(2) == 0)
+            await self._post(order, customer, call=random.below(2) == 0)
             self._longest = max(self._longest, time.monotonic() - self._waiting.pop(caller))
-            await asyncio.sleep(draws.between(*PAUSE_MS) / 1000)
+            await asyncio.sleep(random.between(*PAUSE_MS) / 1000)
 
     async def _post(self, order: str, customer: str, *, call: bool) -> None:
         try:
@@ -93,18 +97,18 @@ class Callers:
             self.records.errors[order] = f"{type(error).__name__}: {error}"
 
     def longest_wait(self) -> float:
-        """The most seconds for which a caller has waited since the last time, or is still waiting."""
+        """Return the longest wait in seconds since the previous call, including waits still in progress."""
         longest, self._longest = self._longest, 0.0
         return max([longest, *(time.monotonic() - since for since in self._waiting.values())])
 
     async def ask_again(self) -> None:
-        """Repeat each call since the last time with its token. Plain input is never repeated, which would hide its loss."""
+        """Repeat new calls with their idempotency keys. Plain inputs are not repeated, since that would hide a loss."""
         orders = list(self.records.replies)[self._asked_again :]
         self._asked_again += len(orders)
         await asyncio.gather(*(self._post(order, self.records.acknowledged[order], call=True) for order in orders))
 
     async def books(self) -> dict[str, list[Line]]:
-        """Stop buying, and read all books. Each request waits behind the input that its customer has."""
+        """Stop ordering, and read all order books. Each read queues behind its customer's pending inputs."""
         self._ending = True
         await asyncio.gather(*self._tasks)
         await self.ask_again()
@@ -114,7 +118,7 @@ class Callers:
         }
 
     async def stop(self) -> None:
-        """End at once."""
+        """Cancel the callers and close the client."""
         for task in self._tasks:
             task.cancel()
         await asyncio.wait(self._tasks)

@@ -1,4 +1,4 @@
-"""The PostgreSQL of a chaos run. It listens on loopback, or in the router's namespace, which only the run's hosts reach."""
+"""PostgreSQL servers for chaos runs. They listen on loopback, or in the run's isolated network namespace."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ END $$"""
 
 @asynccontextmanager
 async def database(folder: Path) -> AsyncIterator[children.Child]:
-    """A server that answers. Its user cannot enter `folder`, so its data comes there only at the end."""
+    """Run a server. Its OS user cannot access `folder`, so its data is moved there only at the end."""
     log = folder / "logs" / "postgres.log"
-    with tempfile.TemporaryDirectory(prefix="cleancut-chaos-postgres-") as home:
-        shutil.chown(home, _USER or os.getuid())
-        data = f"{home}/postgres"
+    with tempfile.TemporaryDirectory(prefix="cleancut-chaos-postgres-") as directory:
+        shutil.chown(directory, _USER or os.getuid())
+        data = f"{directory}/postgres"
         await _make(data, log)
-        words = [program("postgres"), "-D", data, "-h", ROUTER, "-p", "5432", "-k", ""]
-        server = await children.start("postgres", words, log=log, user=_USER)
+        command = [program("postgres"), "-D", data, "-h", ROUTER, "-p", "5432", "-k", ""]
+        server = await children.start("postgres", command, log=log, user=_USER)
         try:
             await _answers(server)
             yield server
@@ -48,27 +48,27 @@ async def database(folder: Path) -> AsyncIterator[children.Child]:
 
 
 class Pair:
-    """A primary and its standby. They change places with each failover or switchover."""
+    """A primary and its standby. They swap roles with each failover or switchover."""
 
-    def __init__(self, home: str, log: Path, host: str, ports: Sequence[int], *, synchronous: bool) -> None:
-        self._home = home
+    def __init__(self, directory: str, log: Path, host: str, ports: Sequence[int], *, synchronous: bool) -> None:
+        self._home = directory
         self._log = log
         self._host = host
         self._synchronous = synchronous
         self.primary, self._standby = ports
         self.url = f"postgresql://team@{host}:{self.primary},{host}:{self._standby}/team"
         self.servers: dict[int, children.Child] = {}
-        """By port."""
+        """The running servers, by port."""
 
     async def start(self) -> None:
-        """Start both, with a role that is no superuser and its database."""
+        """Start both servers, and create an unprivileged role with its own database."""
         await _make(f"{self._home}/{self.primary}", self._log)
         await self._serve(self.primary)
         await self.add_standby()
         await self._ask("psql", "-c", "CREATE ROLE team LOGIN", "-c", "CREATE DATABASE team OWNER team")
 
     async def lose_primary(self) -> None:
-        """End it, and delete its data."""
+        """Crash the primary, and delete its data."""
         await crash(self.servers.pop(self.primary))
         await asyncio.to_thread(shutil.rmtree, f"{self._home}/{self.primary}")
 
@@ -96,19 +96,19 @@ class Pair:
         await self._ask("psql", "-c", "SELECT pg_promote()")
 
     async def add_standby(self) -> None:
-        """Copy the primary, and follow it."""
+        """Start a standby from a base backup of the primary."""
         await self._ask("pg_basebackup", "-R", "--no-sync", "--checkpoint=fast", "-D", f"{self._home}/{self._standby}")
         await self._serve(self._standby)
 
-    async def _ask(self, name: str, *words: str) -> None:
-        await _run(self._log, name, "-d", _url(self._host, self.primary), *words)
+    async def _ask(self, name: str, *arguments: str) -> None:
+        await _run(self._log, name, "-d", _url(self._host, self.primary), *arguments)
 
     async def _serve(self, port: int) -> None:
-        words = [program("postgres"), "-D", f"{self._home}/{port}", "-h", self._host, "-p", str(port), "-k", ""]
-        words.append("--wal_keep_size=256MB")
+        command = [program("postgres"), "-D", f"{self._home}/{port}", "-h", self._host, "-p", str(port), "-k", ""]
+        command.append("--wal_keep_size=256MB")
         if self._synchronous:
-            words.append("--synchronous_standby_names=*")
-        self.servers[port] = await children.start("postgres", words, log=self._log, user=_USER)
+            command.append("--synchronous_standby_names=*")
+        self.servers[port] = await children.start("postgres", command, log=self._log, user=_USER)
         await _answers(self.servers[port], _url(self._host, port))
 
 
@@ -117,16 +117,16 @@ async def pair(
     folder: Path, *, host: str = ROUTER, ports: Sequence[int] = _PORTS, synchronous: bool = True
 ) -> AsyncIterator[Pair]:
     """As `database`, with a standby."""
-    with tempfile.TemporaryDirectory(prefix="cleancut-chaos-postgres-") as home:
-        shutil.chown(home, _USER or os.getuid())
-        both = Pair(home, folder / "logs" / "postgres.log", host, ports, synchronous=synchronous)
+    with tempfile.TemporaryDirectory(prefix="cleancut-chaos-postgres-") as directory:
+        shutil.chown(directory, _USER or os.getuid())
+        both = Pair(directory, folder / "logs" / "postgres.log", host, ports, synchronous=synchronous)
         try:
             await both.start()
             yield both
         finally:
             for port, server in both.servers.items():
                 await crash(server)
-                shutil.move(f"{home}/{port}", folder / f"postgres-{port}")
+                shutil.move(f"{directory}/{port}", folder / f"postgres-{port}")
 
 
 def _url(host: str, port: int) -> str:
@@ -139,29 +139,30 @@ async def _make(data: str, log: Path) -> None:
     await asyncio.to_thread(Path(data, "pg_hba.conf").write_text, rules)
 
 
-async def _run(log: Path, name: str, *words: str) -> None:
-    if await (child := await children.start(name, [program(name), *words], log=log, user=_USER)).wait():
+async def _run(log: Path, name: str, *arguments: str) -> None:
+    child = await children.start(name, [program(name), *arguments], log=log, user=_USER)
+    if await child.wait():
         raise ClusterFailed(f"{name} has failed: {child.last_lines()}")
 
 
 async def crash(server: children.Child) -> None:
-    """End it without a checkpoint, so that it recovers from its write-ahead log."""
+    """Stop a server without a checkpoint, so that it must recover from its write-ahead log."""
     server.signal(signal.SIGQUIT)
     await server.wait()
 
 
 async def start_again(server: children.Child) -> None:
-    """Returns when it answers."""
+    """Restart a server, and wait until it accepts connections."""
     await server.start_again()
     await _answers(server)
 
 
 async def _answers(server: children.Child, url: str = URL) -> None:
     clock = asyncio.get_running_loop().time
-    limit = clock() + READY_SECONDS
+    deadline = clock() + READY_SECONDS
     while await (await asyncio.create_subprocess_exec(program("pg_isready"), "-q", "-d", url)).wait():
         if not server.running:
             raise ClusterFailed(f"PostgreSQL has ended: {server.last_lines()}")
-        if clock() > limit:
+        if clock() > deadline:
             raise ClusterFailed(f"PostgreSQL has not answered for {READY_SECONDS:.0f} s: {server.last_lines()}")
         await asyncio.sleep(10 * POLL_SECONDS)

@@ -1,4 +1,8 @@
-"""The failures of a run. The seed alone determines them."""
+"""Generates the fault schedules of chaos runs from a seed.
+
+A *twin* is a second process started under a frozen participant's name. A *deaf* host receives no packets. A host that
+*vanishes* is lost permanently with its disk, without closing its connections. ``both`` means participant and leader.
+"""
 
 from __future__ import annotations
 
@@ -56,24 +60,24 @@ class Fault:
 
 
 def faults(seed: int, participants: int) -> Iterator[Fault]:
-    """Yield failures without end.
+    """Yield an endless sequence of failures.
 
     Args:
         seed: Seed of the run.
         participants: Number of participants.
     """
-    draws = stream(seed, "chaos")
-    drawn = [kind for kind, weight in WEIGHTS.items() for _ in range(weight)]
+    random = stream(seed, "chaos")
+    weighted_kinds = [kind for kind, weight in WEIGHTS.items() for _ in range(weight)]
     while True:
-        kind = drawn[draws.below(len(drawn))]
-        count = draws.between(2, participants) if kind == "kill-participants" else 1
+        kind = weighted_kinds[random.below(len(weighted_kinds))]
+        count = random.between(2, participants) if kind == "kill-participants" else 1
         yield Fault(
-            pause=draws.between(*PAUSE_MS) / 1000,
+            pause=random.between(*PAUSE_MS) / 1000,
             kind=kind,
-            participants=tuple(sample(draws, range(participants), count)),
-            seconds=draws.between(*FREEZE_MS) / 1000,
-            in_charge=draws.below(2) == 0,
-            rested=draws.below(5) < 2,
+            participants=tuple(sample(random, range(participants), count)),
+            seconds=random.between(*FREEZE_MS) / 1000,
+            in_charge=random.below(2) == 0,
+            rested=random.below(5) < 2,
         )
 
 
@@ -93,26 +97,36 @@ class NetworkFault:
 
 
 def network_rounds(seed: int, participants: int) -> Iterator[list[NetworkFault]]:
-    """Yield rounds without end. Each has every kind once, so that a short run misses none."""
-    draws = stream(seed, "network")
+    """Yield endless rounds. Each contains every kind once, so that a short run misses none."""
+    random = stream(seed, "network")
     while True:
         yield [
             NetworkFault(
                 kind=kind,
-                participants=tuple(sample(draws, range(participants), 2)),
-                seconds=draws.between(*NETWORK_MS) / 1000,
+                participants=tuple(sample(random, range(participants), 2)),
+                seconds=random.between(*NETWORK_MS) / 1000,
             )
-            for kind in shuffled(draws, get_args(NetworkKind))
+            for kind in shuffled(random, get_args(NetworkKind))
         ]
 
 
 FleetKind = Literal["vanish", "vanish-twice", "vanish-and-leader", "vanish-and-database", "cut-off", "database"]
 OneUrlKind = Literal[
-    "vanish", "vanish-leader", "vanish-twice", "vanish-all", "kill", "kill-leader", "pause", "pause-leader", "cut-off",
-    "cut-off-leader", "failover", "vanish-and-failover",
-]  # fmt: skip
+    "vanish",
+    "vanish-leader",
+    "vanish-twice",
+    "vanish-all",
+    "kill",
+    "kill-leader",
+    "pause",
+    "pause-leader",
+    "cut-off",
+    "cut-off-leader",
+    "failover",
+    "vanish-and-failover",
+]
 SECOND_BLOW_MS: Final = (200, 6_000)
-"""Times until the second of two failures, and for which the database is away: before, during and after a takeover."""
+"""Range for a second failure's delay and for database outages: it spans before, during and after a takeover."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -120,7 +134,7 @@ class FleetFault:
     """One failure of a fleet."""
 
     pause: float
-    """Seconds since all have worked again."""
+    """Seconds to wait after the fleet has recovered from the previous failure."""
     kind: str
     participants: tuple[int, ...]
     """Two positions in the list of workers."""
@@ -128,13 +142,13 @@ class FleetFault:
 
 
 def fleet_faults(seed: int, participants: int, kinds: tuple[str, ...] = get_args(FleetKind)) -> Iterator[FleetFault]:
-    """Yield failures without end, in rounds that have every kind once."""
-    draws = stream(seed, "fleet")
+    """Yield endless failures, in rounds that contain every kind once."""
+    random = stream(seed, "fleet")
     while True:
-        for kind in shuffled(draws, kinds):
+        for kind in shuffled(random, kinds):
             yield FleetFault(
-                pause=draws.between(*PAUSE_MS) / 1000,
+                pause=random.between(*PAUSE_MS) / 1000,
                 kind=kind,
-                participants=tuple(sample(draws, range(participants), 2)),
-                seconds=draws.between(*SECOND_BLOW_MS) / 1000,
+                participants=tuple(sample(random, range(participants), 2)),
+                seconds=random.between(*SECOND_BLOW_MS) / 1000,
             )

@@ -1,8 +1,10 @@
-"""A run with ``--hosts --log postgres``: the fleet of ``docs/fleet.md``, whose hosts vanish for good with their disks.
+"""The chaos run for ``--hosts --log postgres``: the fleet of ``docs/fleet.md`` permanently loses hosts and their disks.
 
-It is set up by the command, as the guide says: HTTPS, a key for ``worker-*``, and a client's token for the callers.
-Meanwhile one deploy follows the other. The host that replaces a lost one is the first with a raised ``state_version``, and
-after each further failure one more old host is ended in order. So most failures strike while two versions run.
+The fleet is set up with the CLI, as in that guide: HTTPS, a key for ``worker-*``, and an access token for the callers.
+Callers place orders with customer agents, which charge an external bank and record each order in their book.
+
+Rolling deploys run throughout. The host that replaces a lost one is the first with a higher ``state_version``, and each
+further failure is followed by the graceful shutdown of one old host. Most failures thus hit while two versions run.
 """
 
 from __future__ import annotations
@@ -48,17 +50,17 @@ POLICY: Final = (
     "--rollback-window=2s",
 )
 WAIT_SECONDS: Final = 90.0
-"""For anything that must come. A busy machine needs much."""
+"""Timeout for any expected event; generous, to allow for a busy machine."""
 
 
 class Fleet:
-    """One run. It notes in `outcome` what it finds.
+    """One run, which writes its findings to `outcome`.
 
     Args:
         folder: An empty folder.
-        network: With the hosts `COORDINATORS`.
-        outcome: With the seed, and the number of workers.
-        say: Called with sentences about what happens.
+        network: A network that already has the hosts in `COORDINATORS`.
+        outcome: Provides the seed and the number of workers.
+        say: Called with progress messages.
     """
 
     kinds: tuple[str, ...] = get_args(FleetKind)
@@ -72,11 +74,11 @@ class Fleet:
         self._stack = AsyncExitStack()
         self._coordinators: dict[str, children.Child] = {}
         self._workers: dict[str, children.Child] = {}
-        """Those that must be members."""
+        """The workers that are expected to be members."""
         self._versions: dict[str, int] = {}
 
     async def run(self, seconds: float, store: str, durability: str) -> None:
-        """Let failures strike, at least one, and judge. All processes end with it."""
+        """Inject at least one failure, then check the results. No process outlives the call."""
         outcome = self._outcome
         try:
             async with self._stack:
@@ -96,8 +98,8 @@ class Fleet:
                 outcome.problems += records.problems(books, ledger)
                 outcome.inputs, outcome.replies = len(records.acknowledged), len(records.replies)
                 outcome.agents, outcome.charges = len(books), len(ledger)
-                found = audit(ledger, (line.order for book in books.values() for line in book))
-                outcome.charges_duplicated, outcome.charges_lost = len(found.duplicated), len(found.lost)
+                report = audit(ledger, (line.order for book in books.values() for line in book))
+                outcome.charges_duplicated, outcome.charges_lost = len(report.duplicated), len(report.lost)
                 outcome.epochs_committed = (await self._get("status"))["epochs"]["committed"]
                 outcome.rollbacks = len((await self._get("incarnations"))["rollbacks"])
                 if outcome.rollbacks and not self.may_go_back:
@@ -112,9 +114,9 @@ class Fleet:
         self._database = await self._stack.enter_async_context(database.database(self._folder))
         self._bank = await charges.start_bank(self._folder, ROUTER)
         self._stack.push_async_callback(self._bank.child.stop)
-        places = ",".join(f"{name}={self._network.addresses[name]}:7500:7400" for name in COORDINATORS)
+        addresses = ",".join(f"{name}={self._network.addresses[name]}:7500:7400" for name in COORDINATORS)
         settings = (f"--cluster=chaos-{secrets.token_hex(4)}", f"--store={store}", f"--durability={durability}")
-        await self._command("keys", "init", str(self._keys), f"--coordinators={places}", *settings)
+        await self._command("keys", "init", str(self._keys), f"--coordinators={addresses}", *settings)
         await self._command("keys", "participant", "worker-*", f"--into={self._folder / 'worker-keys'}")
         for name in COORDINATORS:
             config = f"--config={self._keys / name}.toml"
@@ -136,11 +138,11 @@ class Fleet:
         return callers
 
     async def _do(self, fault: FleetFault) -> None:
-        one, other = (list(self._workers)[index] for index in fault.participants)
+        victim, second_victim = (list(self._workers)[index] for index in fault.participants)
         if fault.kind == "cut-off":
-            self._tell(f"{one} is cut off from all but the callers, the database, the bank and the store")
-            child = self._workers.pop(one)
-            await asyncio.to_thread(self._network.cut, [one], [*COORDINATORS, *self._workers])
+            self._tell(f"{victim} is cut off from all but the callers, the database, the bank and the store")
+            child = self._workers.pop(victim)
+            await asyncio.to_thread(self._network.cut, [victim], [*COORDINATORS, *self._workers])
             # If it was the only one with the newest code, its agents wait for another such host.
             await (self._until_all_work() if len(self._old()) < len(self._workers) else self._fill_up())
             await self._vanish(child)
@@ -148,15 +150,15 @@ class Fleet:
         elif fault.kind != "database":
             with suppress(ClusterFailed):
                 await self._bank.wait_charge()
-            await self._vanish(self._workers.pop(one))
+            await self._vanish(self._workers.pop(victim))
         if fault.kind in {"database", "vanish-and-database"}:
-            self._tell(f"PostgreSQL crashes, and stays away for {fault.seconds:.1f} s")
+            self._tell(f"PostgreSQL crashes, and stays down for {fault.seconds:.1f} s")
             await database.crash(self._database)
             await asyncio.sleep(fault.seconds)
             await database.start_again(self._database)
         elif fault.kind == "vanish-twice":
             await asyncio.sleep(fault.seconds)
-            await self._vanish(self._workers.pop(other))
+            await self._vanish(self._workers.pop(second_victim))
         elif fault.kind == "vanish-and-leader":
             await asyncio.sleep(fault.seconds)
             leader = self._coordinators[(await self._get("status"))["leader"]]
@@ -175,8 +177,9 @@ class Fleet:
         return [name for name in self._workers if self._versions[name] < self._outcome.version]
 
     async def _deploy(self) -> None:
-        """Fill up with the newest code, and take the deploy one host further."""
-        if not (old := self._old()) and len(self._workers) < self._outcome.participants:
+        """Replace lost workers with the newest version, and advance the rolling deploy by one host."""
+        old = self._old()
+        if not old and len(self._workers) < self._outcome.participants:
             self._outcome.version += 1
             self._tell(f"version {self._outcome.version} is deployed")
         await self._fill_up()
@@ -185,17 +188,21 @@ class Fleet:
             child = self._workers.pop(old[0])
             child.signal(signal.SIGTERM)
             if code := await child.wait():
-                raise ClusterFailed(f"{child.name} has not left in order, and ended with {code}: {child.last_lines(3)}")
+                raise ClusterFailed(
+                    f"{child.name} did not shut down gracefully (exit code {code}): {child.last_lines(3)}"
+                )
             await self._fill_up()
 
     async def _fill_up(self, *, first: bool = False) -> None:
-        """Let new hosts join, each with an id that nobody has had."""
+        """Add workers, each with a new id, until the fleet is at full size."""
         while len(self._workers) < self._outcome.participants:
             name = f"worker-{len(self._network.addresses) - len(self._coordinators) + 1}"
             await asyncio.to_thread(self._network.add, name)
-            places = (*self._settings(name), self._bank.url)
+            arguments = (*self._settings(name), self._bank.url)
             version = self._versions[name] = self._outcome.version
-            self._workers[name] = await self._start(name, "simulations.processes.chaos.worker", *places, str(version))
+            self._workers[name] = await self._start(
+                name, "simulations.processes.chaos.worker", *arguments, str(version)
+            )
         await self._until_all_work(epoch=not first)
 
     def _settings(self, name: str) -> tuple[str, ...]:
@@ -215,28 +222,32 @@ class Fleet:
             await self._until("an epoch commits", "status", lambda now: now["epochs"]["newest_committed"] > newest)
             self._tell(f"  {', '.join(self._workers)} work")
 
-    async def _until(self, what: str, route: str, holds: Callable[[dict[str, Any]], bool]) -> None:
-        limit = self._clock() + WAIT_SECONDS
-        while not holds(await self._get(route)):
-            if self._clock() > limit:
-                said = json.dumps((await self._get("status"))["problems"])
-                raise ClusterFailed(f"waited {WAIT_SECONDS:.0f} s in vain until {what}; the status says: {said}")
+    async def _until(self, description: str, route: str, condition: Callable[[dict[str, Any]], bool]) -> None:
+        deadline = self._clock() + WAIT_SECONDS
+        while not condition(await self._get(route)):
+            if self._clock() > deadline:
+                problems = json.dumps((await self._get("status"))["problems"])
+                raise ClusterFailed(
+                    f"timed out after {WAIT_SECONDS:.0f} s waiting until {description}; problems: {problems}"
+                )
             await asyncio.sleep(2 * POLL_SECONDS)
 
     async def _get(self, route: str) -> dict[str, Any]:
-        """A fresh answer of any coordinator."""
-        limit = self._clock() + WAIT_SECONDS
-        while self._clock() < limit:
+        """Read an API route, with ``fresh=1``, from any coordinator that responds."""
+        deadline = self._clock() + WAIT_SECONDS
+        while self._clock() < deadline:
             self._demand_running()
-            for url, how in await self._entrances():
+            for url, options in await self._entrances():
                 with suppress(TimeoutError, aiohttp.ClientError):
-                    async with self._session.get(f"{url}/v1/{route}?fresh=1", raise_for_status=True, **how) as response:
+                    async with self._session.get(
+                        f"{url}/v1/{route}?fresh=1", raise_for_status=True, **options
+                    ) as response:
                         return dict(await response.json())
             await asyncio.sleep(POLL_SECONDS)
         raise ClusterFailed(f"no coordinator has answered for {WAIT_SECONDS:.0f} s")
 
     async def _entrances(self) -> list[tuple[str, dict[str, Any]]]:
-        """Where the API is, each with the options of a request."""
+        """Return the API's base URLs, each with its request options."""
         return [(url, {}) for url in self._urls]
 
     def _demand_running(self) -> None:
@@ -245,23 +256,23 @@ class Fleet:
                 raise ClusterFailed(f"{child.name} ended by itself with {child.returncode}: {child.last_lines(3)}")
 
     def _variables(self) -> dict[str, str]:
-        """What is added to the environment of each host."""
+        """Return extra environment variables for each host."""
         return {}
 
-    async def _start(self, host: str, module: str, *words: str) -> children.Child:
-        command = [*self._network.on(host), sys.executable, "-m", module, *words]
+    async def _start(self, host: str, module: str, *arguments: str) -> children.Child:
+        command = [*self._network.on(host), sys.executable, "-m", module, *arguments]
         child = await children.start(
             host, command, log=self._folder / "logs" / f"{host}.log", variables=self._variables()
         )
         self._stack.push_async_callback(kill, child)
         return child
 
-    async def _command(self, *words: str) -> str:
-        """The first line of what ``cleancut`` prints."""
-        command, log = [sys.executable, "-m", "coordinator.cli", *words], self._folder / "logs" / "command.log"
+    async def _command(self, *arguments: str) -> str:
+        """Run a ``cleancut`` command, and return its first line of output."""
+        command, log = [sys.executable, "-m", "coordinator.cli", *arguments], self._folder / "logs" / "command.log"
         child = await children.start("cleancut", command, log=log, variables={"CLEANCUT_DIR": str(self._keys)})
         if await child.wait():
-            raise ClusterFailed(f"`cleancut {' '.join(words)}` has failed: {child.last_lines(3)}")
+            raise ClusterFailed(f"`cleancut {' '.join(arguments)}` has failed: {child.last_lines(3)}")
         return await child.read_line()
 
     def _tell(self, line: str) -> None:
@@ -269,6 +280,6 @@ class Fleet:
 
 
 async def kill(child: children.Child) -> None:
-    """SIGKILL, and wait for the end."""
+    """Send SIGKILL, and wait for the process to exit."""
     child.kill()
     await child.wait()

@@ -1,6 +1,7 @@
-"""Failures of the network between hosts, one at a time. During each, the cluster's views must say what is wrong.
+"""Injects network faults between hosts, one at a time, and checks that the cluster's status and logs report them.
 
-Every host still reaches the store and the bank. So one that is cut off and replaced could charge an order that its successor charges, too.
+Every host can still reach the store and the external bank. Without fencing, a partitioned host that has been replaced
+could therefore charge an order that its successor also charges. A *deaf* host can send packets but receives none.
 """
 
 from __future__ import annotations
@@ -26,25 +27,25 @@ if TYPE_CHECKING:
     from simulations.processes.demo.cluster import LocalCluster
 
 POLICY: Final = {"takeover_after_ms": 1_000, "deadline_ms": 4_000}
-"""Added to the policy of other runs."""
+"""Overrides of the default chaos policy."""
 WAIT_SECONDS: Final = 45.0
-"""For anything that must come. A busy machine needs much."""
+"""Timeout for any expected event; generous, to allow for a busy machine."""
 ALERT_SECONDS: Final = 8.0
-"""An alert is due within 5 s. The rest is for a busy machine, and for asking."""
+"""An alert is due within 5 s. The rest allows for polling and a busy machine."""
 LATE_CHARGE_SECONDS: Final = 1.0
-"""Time that a replaced host gets to make the charge that it must not make."""
+"""How long a replaced host is given to attempt a duplicate charge."""
 LOSS_PERCENT: Final = 20
 ELECTIONS_MAX: Final = {"deaf-follower": 1, "packet-loss": 3}
 """A busy machine may cause an election by itself."""
 
 
 class CardService:
-    """Answers the look-up that comes before each charge. It can keep one host waiting, whose cashier is then about to charge."""
+    """Serves the card lookup that precedes each charge. Holding a reply stalls a cashier just before it charges."""
 
     def __init__(self) -> None:
         self.url = ""
         self.waits = asyncio.Event()
-        """A request of the slow host has come."""
+        """Set when a request from the held host has arrived."""
         self._slow = ""
         self._released = asyncio.Event()
         application = web.Application()
@@ -58,18 +59,18 @@ class CardService:
         self.url = f"http://{ROUTER}:{self._runner.addresses[0][1]}"
 
     def hold(self, address: str) -> None:
-        """Answer this host no more until `release`."""
+        """Withhold replies to this host until `release`."""
         self._slow = address
         self._released.clear()
         self.waits.clear()
 
     def release(self) -> None:
-        """Answer all."""
+        """Reply to all held requests."""
         self._slow = ""
         self._released.set()
 
     async def stop(self) -> None:
-        """End."""
+        """Stop the server."""
         self.release()
         await self._runner.cleanup()
 
@@ -81,7 +82,7 @@ class CardService:
 
 
 class NetworkNemesis:
-    """Carries out the failures, and notes in the outcome what the cluster has done wrong or has failed to say."""
+    """Injects the faults, and records in the outcome what the cluster did wrong or failed to report."""
 
     def __init__(
         self,
@@ -103,7 +104,7 @@ class NetworkNemesis:
         self._outcome = outcome
 
     async def work(self, seed: int, seconds: float) -> None:
-        """Begin rounds until the time is over. A round has each kind of failure once."""
+        """Run rounds until time is up. A round contains each kind of fault once."""
         for faults in network_rounds(seed, len(self._participants)):
             for fault in faults:
                 status = await self._until("all work again", self._is_well)
@@ -113,18 +114,18 @@ class NetworkNemesis:
                     self._cards.release()
                     await asyncio.to_thread(self._network.heal)
                 self._outcome.faults[fault.kind] = self._outcome.faults.get(fault.kind, 0) + 1
-                if (most := ELECTIONS_MAX.get(fault.kind)) is not None:
+                if (terms_max := ELECTIONS_MAX.get(fault.kind)) is not None:
                     terms = (await self._until("all work again", self._is_well))["term"] - status["term"]
                     self._tell(f"  new terms: {terms}")
-                    if terms > most:
+                    if terms > terms_max:
                         self._outcome.problems.append(f"{fault.kind} for {fault.seconds:.1f} s has cost {terms} terms")
             self._outcome.seconds = round(self._clock() - self._begun, 1)
             if self._outcome.seconds >= seconds:
                 return
 
     def _is_well(self, status: dict[str, Any]) -> bool:
-        # Elections stay a problem for a minute.
-        problems = [each for each in status["problems"] if each["name"] != "elections"]
+        # The status keeps listing an election as a problem for a minute, so ignore it.
+        problems = [problem for problem in status["problems"] if problem["name"] != "elections"]
         return not problems and is_at_rest(status, len(self._participants))
 
     async def _do(self, fault: NetworkFault, status: dict[str, Any]) -> None:
@@ -135,13 +136,13 @@ class NetworkNemesis:
             case "peers-cut":
                 await self._cut_peers(*(self._participants[index] for index in fault.participants))
             case "deaf-follower":
-                followers = [each.id for each in self._cluster.coordinators if each.id != leader]
+                followers = [coordinator.id for coordinator in self._cluster.coordinators if coordinator.id != leader]
                 deaf = followers[fault.participants[0] % len(followers)]
-                self._tell(f"{deaf}, a follower, hears nothing for {fault.seconds:.1f} s")
+                self._tell(f"{deaf}, a follower, receives no packets for {fault.seconds:.1f} s")
                 await asyncio.to_thread(self._network.drop, everybody, [deaf])
                 await asyncio.sleep(fault.seconds)
             case "deaf-leader":
-                self._tell(f"{leader}, the leader, hears nothing")
+                self._tell(f"{leader}, the leader, receives no packets")
                 await asyncio.to_thread(self._network.drop, everybody, [leader])
                 await self._until(
                     "another one leads, and counts the election",
@@ -153,13 +154,13 @@ class NetworkNemesis:
                 await asyncio.sleep(fault.seconds)
 
     async def _cut_off_the_cashier(self) -> None:
-        """Its look-up is answered only when the successor has charged the same order."""
-        name = next(each["id"] for each in (await self._listed()).values() if CASHIER in each["agents"])
+        """Partition the cashier's host, and answer its lookup only after its successor has charged the same order."""
+        name = next(member["id"] for member in (await self._listed()).values() if CASHIER in member["agents"])
         self._cards.hold(self._network.addresses[name])
         try:
             await asyncio.wait_for(self._cards.waits.wait(), WAIT_SECONDS)
         except TimeoutError:
-            raise ClusterFailed(f"the cashier at {name} has looked nothing up for {WAIT_SECONDS:.0f} s") from None
+            raise ClusterFailed(f"the cashier at {name} made no card lookup within {WAIT_SECONDS:.0f} s") from None
         self._tell(f"{name} is cut off from all but the bank and the store, just before a charge")
         await asyncio.to_thread(self._network.cut, [name], list(self._network.addresses))
         charged = len(self._bank.charges())
@@ -168,42 +169,50 @@ class NetworkNemesis:
         self._cards.release()
         await asyncio.sleep(LATE_CHARGE_SECONDS)
 
-    async def _cut_peers(self, one: str, other: str) -> None:
+    async def _cut_peers(self, first: str, second: str) -> None:
         listed = await self._listed()
-        addresses = [listed[name]["address"] for name in (one, other)]
-        logs = {path: path.stat().st_size for path in (self._cluster.participants[name].log for name in (one, other))}
-        self._tell(f"{one} and {other} cannot reach each other")
-        await asyncio.to_thread(self._network.cut, [one], [other])
+        addresses = [listed[name]["address"] for name in (first, second)]
+        logs = {
+            path: path.stat().st_size for path in (self._cluster.participants[name].log for name in (first, second))
+        }
+        self._tell(f"{first} and {second} cannot reach each other")
+        await asyncio.to_thread(self._network.cut, [first], [second])
         begun = self._clock()
         await self._until("an alert has both addresses", lambda now: self._names(now, "unreachable-peer", *addresses))
-        self._outcome.alert_seconds.append(took := round(self._clock() - begun, 1))
+        took = round(self._clock() - begun, 1)
+        self._outcome.alert_seconds.append(took)
         self._tell(f"  an alert names them after {took} s")
         if took > ALERT_SECONDS:
-            self._outcome.problems.append(f"the cut between {one} and {other} was an alert only after {took} s")
+            self._outcome.problems.append(f"the partition between {first} and {second} took {took} s to raise an alert")
 
         def both_have_logged(_: object) -> bool:
             new = [path.read_bytes()[size:].decode(errors="replace").splitlines() for path, size in logs.items()]
-            return all(any(all(each in line for each in addresses) for line in lines) for lines in new)
+            return all(any(all(address in line for address in addresses) for line in lines) for lines in new)
 
         await self._until("both logs have both addresses", both_have_logged)
 
     @staticmethod
     def _names(status: dict[str, Any], problem: str, *words: str) -> bool:
-        return any(each["name"] == problem and all(w in each["detail"] for w in words) for each in status["problems"])
+        return any(
+            entry["name"] == problem and all(word in entry["detail"] for word in words) for entry in status["problems"]
+        )
 
     async def _listed(self) -> dict[str, dict[str, Any]]:
         document = await self._cluster.call("GET", "/v1/participants")
-        return {each["id"]: each for each in document["participants"]}
+        return {member["id"]: member for member in document["participants"]}
 
-    async def _until(self, what: str, holds: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
-        """The first status for which it holds."""
-        limit, status = self._clock() + WAIT_SECONDS, dict[str, Any]()
-        while self._clock() < limit:
-            if (status := await status_of(self._cluster)) and holds(status):
+    async def _until(self, description: str, condition: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
+        """Poll the status until the condition holds, and return that status."""
+        deadline, status = self._clock() + WAIT_SECONDS, dict[str, Any]()
+        while self._clock() < deadline:
+            status = await status_of(self._cluster)
+            if status and condition(status):
                 return status
             await asyncio.sleep(2 * POLL_SECONDS)
-        said = "; ".join(f"{each['name']}: {each['detail']}" for each in status.get("problems", ()))
-        raise ClusterFailed(f"waited {WAIT_SECONDS:.0f} s in vain until {what}; the status says: {said or 'nothing'}")
+        problems = "; ".join(f"{problem['name']}: {problem['detail']}" for problem in status.get("problems", ()))
+        raise ClusterFailed(
+            f"timed out after {WAIT_SECONDS:.0f} s waiting until {description}; problems: {problems or 'none'}"
+        )
 
     def _tell(self, line: str) -> None:
         self._say(f"{self._clock() - self._begun:7.2f}  {line}")

@@ -1,4 +1,4 @@
-"""Asks for the status of a cluster whose coordinators may be dead, frozen or cut off."""
+"""Polls the status of a cluster whose coordinators may be dead, frozen or partitioned."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ POLL_SECONDS = 0.1
 async def status_of(cluster: LocalCluster) -> dict[str, Any]:
     """The status with the highest term that names a leader; empty if no coordinator names one soon."""
     token = cluster.keys.token("viewer")
-    answers = await asyncio.gather(*(_status(one.http, token) for one in cluster.coordinators))
+    answers = await asyncio.gather(*(_status(coordinator.http, token) for coordinator in cluster.coordinators))
     known = [answer for answer in answers if answer.get("leader")]
     return max(known, key=lambda answer: (int(answer["term"]), answer["alerts"] is not None), default={})
 

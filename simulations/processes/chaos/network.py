@@ -1,7 +1,8 @@
 """Hosts on one Linux machine: a network namespace for each, and a router between them that can drop packets.
 
-This process moves into a new namespace and is the router there. So it reaches every host whatever is dropped, and nothing has a route
-to the machine's own network. The namespaces have no names: the kernel removes them when their last process ends, however it ends.
+This process moves into a new namespace and acts as the router. It therefore reaches every host despite partitions, and
+nothing has a route to the machine's real network. The namespaces are anonymous, so the kernel removes them when their
+last process exits, even after a crash.
 """
 
 from __future__ import annotations
@@ -27,13 +28,13 @@ _CLONE_NEWNET: Final = 0x40000000
 
 
 class Network:
-    """Makes the hosts. Call it before any thread is started: only the calling thread and its later children move.
+    """The hosts' network. Create it before starting threads: only this thread and its later children change namespace.
 
     Args:
         names: The hosts.
 
     Raises:
-        ConfigError: A program is missing, or the right to make namespaces.
+        ConfigError: A required program is missing, or creating namespaces is not permitted.
     """
 
     def __init__(self, names: Sequence[str]) -> None:
@@ -49,8 +50,8 @@ class Network:
         self._run("nft", ["table ip faults { chain own { type filter hook output priority 0; }; }"])
 
     def add(self, name: str) -> None:
-        """Make one more host."""
-        with ThreadPoolExecutor(1) as thread:  # It moves into the namespace, and ends.
+        """Add a host."""
+        with ThreadPoolExecutor(1) as thread:  # unshare() moves the calling thread, so use a disposable one
             self._namespaces[name] = thread.submit(_new_namespace).result()
         number = len(self._namespaces)
         link, net = f"to{number}", f"10.{77 + number // 256}.{number % 256}"
@@ -61,30 +62,32 @@ class Network:
         self._run("ip", [f"addr add {net}.2/24 dev eth0", *up, f"route add default via {net}.1"], on=name)
 
     def unplug(self, name: str) -> None:
-        """No packet leaves this host any more. So when its process ends, nobody sees its connections close."""
+        """Drop all of this host's outgoing packets, so that peers do not see its connections close when it exits."""
         self._run("nft", ["table ip gone { chain out { type filter hook output priority 0; policy drop; }; }"], on=name)
 
     def on(self, name: str) -> list[str]:
-        """The words before a command that is to run on a host. The command keeps the process id."""
+        """Return the prefix that runs a command on this host, without changing its process id."""
         return [self._programs["nsenter"], f"--net={self._namespaces[name]}"]
 
     def drop(self, sources: Iterable[str], targets: Iterable[str], percent: int = 100) -> None:
-        """From now on, so many of the packets from these hosts to those vanish. Nobody is told."""
+        """Silently drop `percent` of the packets from `sources` to `targets`."""
         source, target = (", ".join(self.addresses[name] for name in names) for names in (sources, targets))
-        some = f"numgen random mod 100 < {percent}" if percent < 100 else ""
-        self._run("nft", [f"add rule ip faults between ip saddr {{ {source} }} ip daddr {{ {target} }} {some} drop"])
+        sampling = f"numgen random mod 100 < {percent}" if percent < 100 else ""
+        self._run(
+            "nft", [f"add rule ip faults between ip saddr {{ {source} }} ip daddr {{ {target} }} {sampling} drop"]
+        )
 
-    def cut(self, these: Sequence[str], those: Sequence[str]) -> None:
+    def cut(self, side_a: Sequence[str], side_b: Sequence[str]) -> None:
         """Drop all packets in both directions."""
-        self.drop(these, those)
-        self.drop(those, these)
+        self.drop(side_a, side_b)
+        self.drop(side_b, side_a)
 
     def silence(self, port: int) -> None:
-        """No packet leaves this port of the router any more, as if its server's machine had vanished."""
+        """Drop all packets from this port of the router, as if its server's machine had been lost."""
         self._run("nft", [f"add rule ip faults own tcp sport {port} drop"])
 
     def heal(self) -> None:
-        """Drop nothing any more."""
+        """Remove the router's packet drop rules."""
         self._run("nft", ["flush table ip faults"])
 
     def _run(self, program: str, lines: list[str], *, on: str = "") -> None:
@@ -96,12 +99,12 @@ class Network:
 
 def program(name: str) -> str:
     """The path of one of `PROGRAMS`, or of one of PostgreSQL's. Raises `ConfigError` if it is missing."""
-    postgresql = "".join(f":{each}" for each in sorted(Path("/usr/lib/postgresql").glob("*/bin")))
-    found = shutil.which(name, path=f"{os.environ.get('PATH', '')}:/usr/sbin:/sbin{postgresql}")
-    if found is None:
+    postgresql = "".join(f":{directory}" for directory in sorted(Path("/usr/lib/postgresql").glob("*/bin")))
+    executable = shutil.which(name, path=f"{os.environ.get('PATH', '')}:/usr/sbin:/sbin{postgresql}")
+    if executable is None:
         package = PROGRAMS.get(name, "postgresql")
         raise ConfigError("chaos", f"{name} is not installed. On Debian or Ubuntu: apt-get install {package}")
-    return found
+    return executable
 
 
 def _new_namespace() -> str:

@@ -1,6 +1,7 @@
-"""A run with ``--database``: workers that know nothing but a database's URL, and a PostgreSQL with a synchronous standby.
+"""The chaos run for ``--database``: workers configured with only a URL, on PostgreSQL with a synchronous standby.
 
-Callers, deploys and the verdict are those of `fleet`. Here a rollback is wrong, too, and so is a worker that ends by itself.
+Client load, rolling deploys and final checks come from `Fleet`. Here a rollback also fails the run, as does a worker
+that exits unexpectedly. A host that *vanishes* is lost with its disk, without closing its connections.
 """
 
 from __future__ import annotations
@@ -32,11 +33,11 @@ if TYPE_CHECKING:
 
 SECONDS: Final = 600.0
 _REPLACED_SECONDS: Final = 3.0
-"""A worker that is away for so long has been replaced."""
+"""A worker that is unavailable for this long has been replaced."""
 
 
 class OneUrl(Fleet):
-    """See `Fleet`. The network needs no hosts yet."""
+    """A `Fleet` without separate coordinators, so its network starts with no hosts."""
 
     kinds = get_args(OneUrlKind)
     may_go_back = False
@@ -67,36 +68,36 @@ class OneUrl(Fleet):
 
     def _host_of(self, member: dict[str, Any]) -> str:
         address = urlsplit(member["address"]).hostname
-        return next(name for name, each in self._network.addresses.items() if each == address)
+        return next(name for name, candidate in self._network.addresses.items() if candidate == address)
 
     async def _do(self, fault: FleetFault) -> None:
-        one, other = (list(self._workers)[index] for index in fault.participants)
+        victim, second_victim = (list(self._workers)[index] for index in fault.participants)
         leader = self._host_of({"address": (await self._cluster()).leader})
-        kind, away = fault.kind.removesuffix("-leader"), _REPLACED_SECONDS + fault.seconds
-        one = one if kind == fault.kind else leader
+        kind, outage_seconds = fault.kind.removesuffix("-leader"), _REPLACED_SECONDS + fault.seconds
+        victim = victim if kind == fault.kind else leader
         self._tell(f"{fault.kind}, while {leader} leads")
         with suppress(ClusterFailed):
             await self._bank.wait_charge()
         self._callers.longest_wait()
         if kind == "kill":
-            self._tell(f"SIGKILL to {one}")
-            await kill(self._workers.pop(one))
+            self._tell(f"SIGKILL to {victim}")
+            await kill(self._workers.pop(victim))
         elif kind == "pause":
-            self._tell(f"{one} stands still for {away:.1f} s")
-            self._workers[one].signal(signal.SIGSTOP)
-            await asyncio.sleep(away)
-            self._workers[one].signal(signal.SIGCONT)
+            self._tell(f"{victim} is paused for {outage_seconds:.1f} s")
+            self._workers[victim].signal(signal.SIGSTOP)
+            await asyncio.sleep(outage_seconds)
+            self._workers[victim].signal(signal.SIGCONT)
         elif kind == "cut-off":
-            self._tell(f"{one} is cut off from the other workers for {away:.1f} s")
-            await asyncio.to_thread(self._network.cut, [one], list(self._workers))
-            await asyncio.sleep(away)
+            self._tell(f"{victim} is cut off from the other workers for {outage_seconds:.1f} s")
+            await asyncio.to_thread(self._network.cut, [victim], list(self._workers))
+            await asyncio.sleep(outage_seconds)
             await asyncio.to_thread(self._network.heal)
         elif kind != "failover":
-            for name in list(self._workers) if kind == "vanish-all" else [one]:
+            for name in list(self._workers) if kind == "vanish-all" else [victim]:
                 await self._vanish(self._workers.pop(name))
         if kind == "vanish-twice":
             await asyncio.sleep(fault.seconds)
-            await self._vanish(self._workers.pop(other))
+            await self._vanish(self._workers.pop(second_victim))
         elif kind.endswith("failover"):
             await self._fail_over(fault.seconds)
         # If the only worker with the newest code has gone, its agents wait for another such one.
@@ -114,18 +115,19 @@ class OneUrl(Fleet):
         await self._pair.promote()
         await asyncio.to_thread(self._network.heal)
         await self._pair.add_standby()
-        self._tell("  it has a new standby, so commits go on")
+        self._tell("  it has a new standby, so commits resume")
 
     async def _cluster(self) -> Cluster:
-        """As the database has it, once somebody leads."""
-        limit = self._clock() + WAIT_SECONDS
-        while self._clock() < limit:
+        """Read the cluster's record from the database, waiting until it has a leader."""
+        deadline = self._clock() + WAIT_SECONDS
+        while self._clock() < deadline:
             self._demand_running()
             with suppress(StoreError):
-                if (cluster := await asyncio.to_thread(read_cluster, self._pool)) and cluster.leader:
+                cluster = await asyncio.to_thread(read_cluster, self._pool)
+                if cluster and cluster.leader:
                     return cluster
             await asyncio.sleep(2 * POLL_SECONDS)
-        raise ClusterFailed(f"nobody has led for {WAIT_SECONDS:.0f} s")
+        raise ClusterFailed(f"no leader was elected within {WAIT_SECONDS:.0f} s")
 
     async def _entrances(self) -> list[tuple[str, dict[str, Any]]]:
         cluster = await self._cluster()

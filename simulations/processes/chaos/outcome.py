@@ -19,13 +19,13 @@ class Outcome(bank.Result, kw_only=True):
     """Seconds from the last failure until all participants worked again."""
     incarnation: int = 0
     alert_seconds: list[float] = msgspec.field(default_factory=list)
-    """With hosts: the time from each cut between two participants until its alert."""
+    """With ``--hosts``: the time from each partition between two participants until its alert."""
     inputs: int = 0
     """With a log in PostgreSQL: acknowledged inputs."""
     replies: int = 0
-    """Those of them that were calls."""
+    """How many of the acknowledged inputs were answered calls."""
     longest_waits: dict[str, list[float]] = msgspec.field(default_factory=dict)
-    """With ``--database`` or ``--routine``: by the kind of failure, the seconds for which the slowest caller has waited each time."""
+    """With ``--database`` or ``--routine``: failure kind -> the slowest caller's wait in seconds, per occurrence."""
     interventions: int | None = None
     """With ``--routine``: how many of the problems would have needed an operator."""
     version: int = 1

@@ -1,4 +1,8 @@
-"""One chaos run: the demo's cluster works, failures strike, then they stop, and the run is judged."""
+"""One chaos run: start the demo's cluster, inject failures, let it recover, and check the results.
+
+The demo's cashier agent charges orders at an external bank, whose ledger reveals lost or duplicate charges. A *twin*
+is a second process started under the name of a frozen participant.
+"""
 
 from __future__ import annotations
 
@@ -37,9 +41,9 @@ POLICY = {
     "rollback_window_ms": 2_000,
     "silence_timeout_ms": 3_000,  # so that a freeze of a few seconds leads to a failover
 }
-"""The cluster's policy. It has no limit for recoveries in a row and no growing pauses, because a chaos run would exceed any."""
+"""The cluster's policy, without a limit on consecutive recoveries or growing backoff, which chaos would exceed."""
 CALM_SECONDS = 90.0
-"""Longest time from the last failure until all participants work again. A busy machine needs much."""
+"""Timeout for recovery after the last failure; generous, to allow for a busy machine."""
 LAST_TRIES = 3
 CHARGE_SECONDS = 2.0
 REST_SECONDS = 15.0
@@ -57,23 +61,23 @@ async def run(
     durability: str = "epoch",
     network: Network | None = None,
 ) -> Outcome:
-    """Carry out a whole run. All its processes end with it.
+    """Execute a chaos run. No process outlives the call.
 
     Args:
         folder: An empty folder.
         seed: Seed of the failures.
-        seconds: How long there are failures.
+        seconds: Duration of the fault phase.
         participants: Number of participants.
-        say: Called with sentences about what happens.
-        transport: ``websocket``, or ``mqtt`` with a broker of its own.
-        store: Where the epochs go; None: into the folder.
+        say: Called with progress messages.
+        transport: ``websocket``, or ``mqtt`` with its own broker.
+        store: The epoch store; None uses the folder.
         durability: The cluster's durability.
-        network: The hosts of `host_names`, whose network then fails in place of the processes.
+        network: A network with the hosts of `host_names`. If given, network faults replace process faults.
     """
     outcome = Outcome(seed=seed, participants=participants, coordinators=3, transport=transport)
     cluster = LocalCluster(folder, coordinator_count=3, store_url=store, hosts=network)
     await asyncio.to_thread(cluster.prepare, {"kind": "manual", "pause_ms": 0, "durability": durability})
-    outside = await charges.start_bank(folder, "127.0.0.1" if network is None else ROUTER)
+    bank_process = await charges.start_bank(folder, "127.0.0.1" if network is None else ROUTER)
     cards = hosts.CardService()
     supervisor: Supervisor | None = None
     broker, setting = None, transport
@@ -83,7 +87,7 @@ async def run(
             broker, setting = await start_broker(folder / "broker")
         await cluster.start_coordinators()
         specs = bank.make_specs(
-            cluster, outside.url, participants=participants, transport=setting, durability=durability
+            cluster, bank_process.url, participants=participants, transport=setting, durability=durability
         )
         if network is not None:
             await cards.start()
@@ -96,11 +100,11 @@ async def run(
         await cluster.call("PUT", "/v1/policy", POLICY if network is None else POLICY | hosts.POLICY)
         say(f"{participants} participants and 3 coordinators work; {seconds:.0f} s of failures by seed {seed}")
         if network is None:
-            await _Nemesis(cluster, supervisor, outside, say, outcome).work(seed, seconds)
+            await _Nemesis(cluster, supervisor, bank_process, say, outcome).work(seed, seconds)
         else:
-            await hosts.NetworkNemesis(cluster, network, outside, cards, say, outcome).work(seed, seconds)
+            await hosts.NetworkNemesis(cluster, network, bank_process, cards, say, outcome).work(seed, seconds)
         await _come_to_rest(cluster, supervisor, say, outcome)
-        await bank.judge(cluster, outside, outcome)
+        await bank.judge(cluster, bank_process, outcome)
     except (ClusterFailed, SnapshotError) as error:
         outcome.problems.append(f"{type(error).__name__}: {error}")
         if supervisor is not None:
@@ -111,12 +115,12 @@ async def run(
             outcome.problems += supervisor.findings
             outcome.ended_by_themselves = supervisor.fenced
         await cluster.stop()
-        await outside.child.stop()
+        await bank_process.child.stop()
         await cards.stop()
         if broker is not None:
             await broker.stop()
-    # The agents have worked on after the last cut was judged.
-    last, problems = charges.audit_orders(outside.charges(), {})
+    # The agents kept working after the last cut was checked, so audit the final ledger for duplicates too.
+    last, problems = charges.audit_orders(bank_process.charges(), {})
     outcome.charges, outcome.charges_cents, outcome.charges_duplicated = last.charges, last.cents, len(last.duplicated)
     outcome.problems += [problem for problem in problems if problem not in outcome.problems]
     outcome.consistent = outcome.epochs_committed > 0 and not outcome.problems
@@ -129,20 +133,20 @@ def host_names(participants: int) -> list[str]:
 
 
 def _on_a_host(spec: Spec, number: int, cards: str) -> Spec:
-    """It has its own disk, takes the agents of others, and must find its address itself."""
+    """Adapt a spec to a separate host: it has its own disk, takes over agents, and must detect its own address."""
     listen = "0.0.0.0:7600" if number % 2 else ""
     return msgspec.structs.replace(spec, local=f"{spec.local}-{spec.id}", takes=True, listen=listen, cards=cards)
 
 
 async def _note_statistics(cluster: LocalCluster, supervisor: Supervisor, folder: Path) -> None:
-    """Write every participant's statistics beside its log, for people who examine the run."""
-    found: dict[str, Any] = {}
+    """Write every participant's statistics to ``statistics.json``, for debugging a failed run."""
+    statistics: dict[str, Any] = {}
     for slot in supervisor.participants:
         try:
-            found[slot.name] = await _ask(cluster, slot, "statistics")
+            statistics[slot.name] = await _ask(cluster, slot, "statistics")
         except (ClusterFailed, TimeoutError, ValueError) as error:
-            found[slot.name] = str(error)
-    (folder / "statistics.json").write_bytes(msgspec.json.format(msgspec.json.encode(found)))
+            statistics[slot.name] = str(error)
+    (folder / "statistics.json").write_bytes(msgspec.json.format(msgspec.json.encode(statistics)))
 
 
 async def _all_ready(supervisor: Supervisor) -> None:
@@ -151,19 +155,19 @@ async def _all_ready(supervisor: Supervisor) -> None:
 
 
 class _Nemesis:
-    """Carries out the failures."""
+    """Injects the process failures."""
 
     def __init__(
         self,
         cluster: LocalCluster,
         supervisor: Supervisor,
-        outside: BankProcess,
+        bank_process: BankProcess,
         say: Callable[[str], None],
         outcome: Outcome,
     ) -> None:
         self._cluster = cluster
         self._supervisor = supervisor
-        self._outside = outside
+        self._outside = bank_process
         self._say = say
         self._outcome = outcome
         self._begun = asyncio.get_running_loop().time()
@@ -202,8 +206,8 @@ class _Nemesis:
                 self._kill_participants(victims)
             case "kill-leader" | "kill-follower":
                 chosen = leader if fault.kind == "kill-leader" else self._follower(leader)
-                what = fault.kind.removeprefix("kill-")
-                self._tell(f"SIGKILL to {chosen.name if chosen else 'no'} {what}")
+                role = fault.kind.removeprefix("kill-")
+                self._tell(f"SIGKILL to {chosen.name if chosen else 'no'} {role}")
                 self._kill_leader(chosen)
             case "kill-both":
                 self._tell(f"SIGKILL to {names} and {leader.name if leader else 'no leader'}")
@@ -256,15 +260,15 @@ class _Nemesis:
 async def _come_to_rest(
     cluster: LocalCluster, supervisor: Supervisor, say: Callable[[str], None], outcome: Outcome
 ) -> None:
-    """Wait until all work again, and take a last epoch. A twin's successor may still end after that and cause one more rollback."""
-    for left in reversed(range(LAST_TRIES)):
+    """Wait for recovery and take a final epoch. Retry, since a twin may still exit and cause another rollback."""
+    for attempts_left in reversed(range(LAST_TRIES)):
         await _calm(cluster, supervisor, say, outcome)
         try:
             await bank.last_epoch(cluster)
         except ClusterFailed as error:
-            if not left:
+            if not attempts_left:
                 raise
-            say(f"once more: {error}")
+            say(f"retrying: {error}")
             await cluster.call("PUT", "/v1/policy", POLICY)
         else:
             return
@@ -275,39 +279,40 @@ async def _calm(cluster: LocalCluster, supervisor: Supervisor, say: Callable[[st
     loop = asyncio.get_running_loop()
     begun = loop.time()
     await supervisor.calm()
-    doing: dict[str, Any] = {}
+    recovery: dict[str, Any] = {}
     while loop.time() - begun < CALM_SECONDS:
         late = await supervisor.wait_ready(POLL_SECONDS)
-        doing = await recovery_of(cluster) or doing
-        if not late and doing.get("state") == "running" and await _all_work(cluster, supervisor, doing):
-            outcome.incarnation = int(doing["incarnation"])
+        recovery = await recovery_of(cluster) or recovery
+        if not late and recovery.get("state") == "running" and await _all_work(cluster, supervisor, recovery):
+            outcome.incarnation = int(recovery["incarnation"])
             outcome.calm_seconds = round(loop.time() - begun, 1)
             say(f"all in incarnation {outcome.incarnation}, {outcome.calm_seconds:.1f} s after the last failure")
             return
         await asyncio.sleep(POLL_SECONDS)
     last = {slot.name: slot.ready.is_set() for slot in supervisor.participants}
     raise ClusterFailed(
-        f"not everybody was back {CALM_SECONDS:.0f} s after the last failure: {last}, {msgspec.json.encode(doing).decode()}"
+        f"the cluster had not recovered {CALM_SECONDS:.0f} s after the last failure: "
+        f"{last}, {msgspec.json.encode(recovery).decode()}"
     )
 
 
-async def _all_work(cluster: LocalCluster, supervisor: Supervisor, doing: dict[str, Any]) -> bool:
+async def _all_work(cluster: LocalCluster, supervisor: Supervisor, recovery: dict[str, Any]) -> bool:
     """Whether every participant with agents has new turns in this incarnation, and an epoch of it is committed."""
-    base = (doing["last"] or {}).get("epoch") or 0
+    base = (recovery["last"] or {}).get("epoch") or 0
     try:
         if (await cluster.call("GET", "/v1/status?fresh=1"))["epochs"]["newest_committed"] <= base:
             return False
-        found = [await _ask(cluster, slot, "returns") for slot in supervisor.participants]
-        if {answer["incarnation"] for answer in found} != {doing["incarnation"]}:
+        answers = [await _ask(cluster, slot, "returns") for slot in supervisor.participants]
+        if {answer["incarnation"] for answer in answers} != {recovery["incarnation"]}:
             return False
         listed = (await cluster.call("GET", "/v1/participants"))["participants"]
-        idle = {each["id"] for each in listed if each["state"] == "member" and not each["agents"]}
+        idle = {member["id"] for member in listed if member["state"] == "member" and not member["agents"]}
         working = [slot for slot in supervisor.participants if slot.name not in idle]
         before = [await _turns(cluster, slot) for slot in working]
         await asyncio.sleep(POLL_SECONDS)
         after = [await _turns(cluster, slot) for slot in working]
     except SnapshotError:
-        return False  # One has ended once more, as a twin's successor may, and is started again.
+        return False  # A participant exited again, as a twin may, and is being restarted.
     return all(late > early for early, late in zip(before, after, strict=True))
 
 
@@ -315,7 +320,7 @@ async def _turns(cluster: LocalCluster, slot: Slot) -> int:
     return int((await _ask(cluster, slot, "statistics"))["statistics"]["turns"])
 
 
-async def _ask(cluster: LocalCluster, slot: Slot, what: str) -> dict[str, Any]:
+async def _ask(cluster: LocalCluster, slot: Slot, command: str) -> dict[str, Any]:
     if not slot.ready.is_set():
         raise ClusterFailed(f"{slot.name} is not a member")
-    return await cluster.ask(slot.name, {"do": what})
+    return await cluster.ask(slot.name, {"do": command})

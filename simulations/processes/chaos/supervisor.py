@@ -1,4 +1,7 @@
-"""A small init system: it starts every process again that has ended, and records how it ended."""
+"""A small init system for chaos runs: restarts every process that exits, and records unexpected exits.
+
+*Twins* are two processes with the same participant name: a frozen one and its successor. One must fence the other.
+"""
 
 from __future__ import annotations
 
@@ -19,12 +22,12 @@ if TYPE_CHECKING:
 
 RESTART_SECONDS = 0.1
 LINES_MAX = 200
-"""How many of the last lines are read from a log file that several lives share."""
+"""How many trailing lines to read from a log file, which is shared across restarts."""
 TWIN_SECONDS = 2 * (ID_TAKEN_SECONDS + REGISTER_SECONDS)
-"""Longest time from the instant at which a frozen twin wakes until one of the two has ended.
+"""Maximum time from waking a frozen twin until one of the two has exited.
 
-A twin that is no member waits while its name is taken, because its predecessor may only have been killed. The coordinator that it
-asks may be dead or may just have been elected. Then it asks another one, and waits again.
+A twin that is not a member waits while its name is taken, because its predecessor may just have been killed. If the
+coordinator that it asks is dead or newly elected, it asks another one and waits again.
 """
 
 
@@ -36,7 +39,7 @@ class Slot:
     start: Callable[[], Awaitable[Child]]
     child: Child | None = None
     ready: asyncio.Event = field(default_factory=asyncio.Event)
-    """The process has said that it is ready: a participant is a member."""
+    """Set once the process reports that it is ready, which for a participant means that it is a member."""
     starts: int = 0
 
 
@@ -44,17 +47,17 @@ class Supervisor:
     """Keeps processes alive.
 
     Attributes:
-        findings: Unexpected ends of processes, in sentences: neither caused by a failure nor the orderly end of a fenced process.
+        findings: Descriptions of unexpected exits: those caused neither by an injected fault nor by fencing.
         fenced: How many processes ended by themselves because they were fenced.
     """
 
     def __init__(self, cluster: LocalCluster, specs: list[Spec], say: Callable[[str], None]) -> None:
-        """Make a supervisor. It starts nothing yet.
+        """Create a supervisor without starting any process.
 
         Args:
             cluster: The cluster, whose coordinators run already.
             specs: Configurations of all participants.
-            say: Called with sentences about what happens.
+            say: Called with progress messages.
         """
         self._cluster = cluster
         self._say = say
@@ -62,18 +65,18 @@ class Supervisor:
         self.fenced = 0
         self.participants = [Slot(spec.id, lambda spec=spec: cluster.spawn_participant(spec)) for spec in specs]  # type: ignore[misc]
         self.coordinators = [Slot(one.id, lambda one=one: self._coordinator(one)) for one in cluster.coordinators]  # type: ignore[misc]
-        for slot, one in zip(self.coordinators, cluster.coordinators, strict=True):
-            slot.child = one.child
+        for slot, coordinator in zip(self.coordinators, cluster.coordinators, strict=True):
+            slot.child = coordinator.child
         self._tasks: set[asyncio.Task[None]] = set()
         self._twins: set[asyncio.Task[None]] = set()
 
-    async def _coordinator(self, one: Coordinator) -> Child:
-        await self._cluster.start_coordinator(one)
-        assert one.child is not None
-        return one.child
+    async def _coordinator(self, coordinator: Coordinator) -> Child:
+        await self._cluster.start_coordinator(coordinator)
+        assert coordinator.child is not None
+        return coordinator.child
 
     def begin(self) -> None:
-        """Start the participants. From now on every process that ends is started again."""
+        """Start the participants, and from now on restart every process that exits."""
         for slot in (*self.participants, *self.coordinators):
             self._spawn(self._keep(slot), self._tasks)
 
@@ -119,7 +122,7 @@ class Supervisor:
             task.cancel()
         await asyncio.gather(*self._tasks, *self._twins, return_exceptions=True)
 
-    # --- inside -------------------------------------------------------------------------------------------------------
+    # --- internals ----------------------------------------------------------------------------------------------------
 
     def _spawn(self, work: Awaitable[None], tasks: set[asyncio.Task[None]]) -> None:
         task = asyncio.ensure_future(work)
@@ -133,7 +136,7 @@ class Supervisor:
                 slot.child = await slot.start()
                 slot.starts += 1
             child = slot.child
-            if child.name in {each.name for each in self.participants} and not slot.ready.is_set():
+            if child.name in {participant.name for participant in self.participants} and not slot.ready.is_set():
                 slot_ready = "ready" in await child.read_line()
                 if slot_ready and slot.child is child:
                     slot.ready.set()
@@ -151,8 +154,8 @@ class Supervisor:
             return
         if code == EXIT_ENDED:
             self.fenced += 1
-            said = [line for line in child.last_lines(LINES_MAX).splitlines() if line.startswith("ended: ")]
-            self._say(f"  {child.name} (process {child.pid}) has ended by itself, {''.join(said[-1:])[:240]}")
+            reasons = [line for line in child.last_lines(LINES_MAX).splitlines() if line.startswith("ended: ")]
+            self._say(f"  {child.name} (process {child.pid}) has ended by itself, {''.join(reasons[-1:])[:240]}")
             return
         self.findings.append(f"{child.name} (process {child.pid}) ended by itself with {code}: {child.last_lines(3)}")
         self._say(f"FOUND: {self.findings[-1]}")
@@ -171,7 +174,8 @@ class Supervisor:
         except TimeoutError:
             if slot.ready.is_set():
                 self.findings.append(
-                    f"{child.name} (process {child.pid}) slept {seconds:.1f} s, its successor is a member, and it does not end"
+                    f"{child.name} (process {child.pid}) was frozen for {seconds:.1f} s "
+                    "and did not exit, although its successor is a member"
                 )
                 self._say(f"FOUND: {self.findings[-1]}")
             child.kill()

@@ -1,4 +1,7 @@
-"""One of the equal workers of `fleet.py`: ``python -m simulations.processes.chaos.worker ID KEYS DISK DATABASE BANK VERSION``."""
+"""A worker for the fleet chaos tests. Its customer agents charge an external bank and keep an order book.
+
+Usage: ``python -m simulations.processes.chaos.worker ID KEYS DISK DATABASE BANK VERSION``.
+"""
 
 from __future__ import annotations
 
@@ -32,15 +35,15 @@ class Line:
     order: str
     receipt: str
     stamp: str
-    """Drawn in the turn. So a turn that is undone and runs again has another reply."""
+    """A random value generated in the turn, so that a turn that is undone and rerun gives a different reply."""
 
 
 class Customer(Agent, kind="customer"):
-    """Begins on demand. It does not look for orders that it has had, so one that comes twice has two lines."""
+    """An on-demand agent. It does not deduplicate, so an order delivered twice produces two lines."""
 
     book = keyed(int, Line)
     points = value(int, default=0)
-    """An order is worth as many as the state version says. So a turn that is replayed on migrated state shows."""
+    """Each order adds `state_version` points, which exposes a turn that is replayed on migrated state."""
 
     def __init__(self, name: str, bank: BankClient) -> None:
         super().__init__(name)
@@ -64,7 +67,7 @@ class Customer(Agent, kind="customer"):
 
 
 def release(version: int) -> type[Customer]:
-    """The class as a deploy has it, with a migration from each earlier version."""
+    """Return the agent class for this version, with a migration from each earlier one."""
 
     def from_version(old: int) -> object:
         def migrate(state: dict[str, Any]) -> dict[str, Any]:
@@ -77,13 +80,13 @@ def release(version: int) -> type[Customer]:
 
 
 def main(name: str, keys: str, disk: str, database: str, bank: str, version: str) -> None:
-    """Work until SIGTERM. Without keys, the database has everything."""
+    """Run until SIGTERM. If `keys` is empty, the worker is configured with ``database=`` alone."""
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s %(message)s")
     client, kind = BankClient(bank), release(int(version))
-    place: dict[str, Any] = {"database": database}
+    settings: dict[str, Any] = {"database": database}
     if keys:
-        place = {"id": name, "folder": keys, "local": disk, "log": database, "listen": "0.0.0.0:7600"}
-    worker = Participant(hosts={kind: lambda customer: kind(customer, client)}, idle_after="10s", **place)
+        settings = {"id": name, "folder": keys, "local": disk, "log": database, "listen": "0.0.0.0:7600"}
+    worker = Participant(hosts={kind: lambda customer: kind(customer, client)}, idle_after="10s", **settings)
     asyncio.run(worker.run())
 
 

@@ -1,8 +1,8 @@
 """The demo's agents: accounts that send money to each other, and a pipeline of orders whose handlers await.
 
-Two sums must be right in every cut: money (balances and transfers in flight) and orders (made = waiting + at a stage + in
-flight + done). If there is a bank outside, each order is charged there. The charge is a step, so it happens once even if
-processes crash.
+Two quantities are conserved in every cut: money (balances plus transfers in flight) and orders (made = waiting + at a
+stage + in flight + done). If an external bank is configured, each order is charged there. The charge is a step, so it
+happens once even if processes crash.
 """
 
 from __future__ import annotations
@@ -68,12 +68,12 @@ class Account(Agent, kind="account"):
     @handler
     def on_tick(self, ctx: Context, tick: Tick) -> None:
         """Send a few transfers. Amounts and peers follow from the message's id, so a repeated turn does the same."""
-        draws = ctx.message_id
+        random_bytes = ctx.message_id
         for index in range(TRANSFERS_PER_TICK):
-            cents = 1 + draws[index]
+            cents = 1 + random_bytes[index]
             if self.balance >= cents and self._peers:
                 self.balance -= cents
-                ctx.send(self._peers[draws[-1 - index] % len(self._peers)], Transfer(cents))
+                ctx.send(self._peers[random_bytes[-1 - index] % len(self._peers)], Transfer(cents))
         ctx.after(TICK_SECONDS, Tick())
 
     @handler
@@ -86,8 +86,8 @@ class Account(Agent, kind="account"):
 @rule(reads={Account: ["balance"]}, messages=[Transfer])
 def money(cut: EpochView) -> bool | str:
     """Balances and transfers on their way add up to what the accounts began with."""
-    found, expected = cut.total("balance", lambda transfer: transfer.cents), len(cut.agents()) * START_CENTS
-    return bool(found == expected) or f"{found} cents instead of {expected}"
+    total, expected = cut.total("balance", lambda transfer: transfer.cents), len(cut.agents()) * START_CENTS
+    return bool(total == expected) or f"{total} cents instead of {expected}"
 
 
 class Intake(Agent, kind="intake"):
@@ -118,7 +118,7 @@ class Intake(Agent, kind="intake"):
 
 
 class Stage(Agent, kind="kitchen"):
-    """A stage of the pipeline. It works on an order for a while (it awaits, like a call of a model) and passes it on."""
+    """A pipeline stage. It awaits for a while, as a model call would, and forwards the order."""
 
     log = keyed(int, str)
 
@@ -128,7 +128,7 @@ class Stage(Agent, kind="kitchen"):
 
     @handler
     async def on_order(self, ctx: Context, order: Order) -> None:
-        """Work on the order, then pass it on. A cut in the middle records the order as the next message to handle."""
+        """Process and forward the order. A cut taken meanwhile records the order as the next message to handle."""
         await asyncio.sleep(0.02 + ctx.message_id[0] / 5000)
         self.log[order.number % 100] = f"order {order.number}"
         ctx.send(self._then, Delivered(order.number) if self._then.startswith("intake/") else Order(order.number))
@@ -139,16 +139,16 @@ class Courier(Stage, kind="courier"):
 
 
 class BankClient:
-    """Client of the bank outside (`simulations.processes.demo.outside`)."""
+    """A client of the external bank (`simulations.processes.demo.outside`)."""
 
     def __init__(self, url: str, cards: str = "") -> None:
-        """Make a client. It does not connect yet.
+        """Create a client without connecting.
 
         Args:
             url: Address of the bank, ``http://host:port``.
             cards: Address of a service that is asked before each charge; "": there is none.
         """
-        # At the first charge this import would hold the event loop, and the demo would blame a cut.
+        # Import now: at the first charge it would block the event loop, and be reported as a snapshot stall.
         self._http = import_quickly("aiohttp")
         self._url = url
         self.cards = cards
@@ -187,7 +187,7 @@ class BankClient:
 
 
 class Cashier(Agent, kind="cashier"):
-    """Has each order charged at the bank before it is cooked."""
+    """Charges each order at the bank, then sends it to the kitchen."""
 
     paid = keyed(int, str)
     """Order -> the bank's receipt."""
@@ -199,7 +199,7 @@ class Cashier(Agent, kind="cashier"):
 
     @handler
     async def on_order(self, ctx: Context, order: Order) -> None:
-        """Charge the order once. After a crash or a rollback in the middle the resolver asks the bank whether it made the charge."""
+        """Charge the order once. If a crash or rollback interrupts the step, the resolver asks the bank about it."""
         name = f"order-{order.number}"
         if self._bank.cards:
             await ctx.step(self._bank.look_up, name, idempotent=True, retry=Retry(attempts=5))
@@ -244,20 +244,20 @@ def place(participants: int, *, cashier: bool = False) -> list[list[tuple[str, s
 def make(
     kind: str, name: str, accounts: tuple[str, ...], bank: str = "", *, careless: bool = False, cards: str = ""
 ) -> Agent:
-    """One of the demo's agents.
+    """Create one of the demo's agents.
 
     Args:
         kind: ``account``, ``intake``, ``cashier``, ``kitchen`` or ``courier``.
         name: Its name.
-        accounts: Ids of all accounts in order. Each account's peers are its two neighbours in this ring and the one opposite.
+        accounts: Ids of all accounts, as a ring. An account's peers are its two neighbours and the one opposite.
         bank: Address of the bank where orders are charged; "": they are not charged.
         careless: The cashier charges without a step, which is wrong. For demos that must fail.
         cards: See `BankClient`.
     """
     match kind:
         case "account":
-            at, count = accounts.index(f"account/{name}"), len(accounts)
-            peers = {accounts[(at + step) % count] for step in (1, count - 1, count // 2)} - {f"account/{name}"}
+            index, count = accounts.index(f"account/{name}"), len(accounts)
+            peers = {accounts[(index + step) % count] for step in (1, count - 1, count // 2)} - {f"account/{name}"}
             return Account(name, peers=tuple(sorted(peers)))
         case "intake":
             return Intake(name, first=CASHIER if bank else STAGES[0])

@@ -1,4 +1,7 @@
-"""The demo: accounts and orders at work with an epoch every second, while participants and the leader are killed."""
+"""The bank demo: processes transfers and orders, with an epoch every second, while killing participants and the leader.
+
+Orders are charged at an external bank process, whose ledger reveals lost or duplicate charges.
+"""
 
 from __future__ import annotations
 
@@ -101,8 +104,8 @@ async def run(
         participants: Number of participants.
         transport: Setting ``transport`` of each participant.
         seconds: Length of the demo, recoveries included.
-        say: Called with sentences about what happens.
-        result: Is filled in.
+        say: Called with progress messages.
+        result: Receives the results.
         careless: Charge without a step, so that the demo fails.
         durability: The cluster's durability, as in its policy.
     """
@@ -120,8 +123,8 @@ async def run(
     say(f"{len(cluster.coordinators)} coordinators are up; {leader} leads (after {took:.2f} s)")
     await asyncio.gather(*(cluster.start_participant(spec) for spec in specs))
     say(
-        f"{participants} participants are members, with {result.agents} agents; money moves, orders are charged at a bank "
-        "outside and cooked"
+        f"{participants} participants are members, with {result.agents} agents; "
+        "accounts exchange money, and orders are charged at an external bank"
     )
     await cluster.call("PUT", "/v1/policy", POLICY)
     begun = loop.time()
@@ -173,7 +176,7 @@ def make_specs(
         Spec(
             id=f"bank-{index + 1}",
             cluster=cluster.name,
-            coordinators=tuple(each.http for each in cluster.coordinators),
+            coordinators=tuple(coordinator.http for coordinator in cluster.coordinators),
             transport=transport,
             store=cluster.store,
             secret_file=cluster.secret_file,
@@ -215,11 +218,11 @@ async def _kill_in_an_epoch(
 def _recovered(result: Result, recovery: Recovery) -> None:
     result.participant_kills += 1
     result.recoveries.append(recovery)
-    result.recovery_seconds = max((each.seconds for each in result.recoveries), key=lambda seconds: seconds.total)
+    result.recovery_seconds = max((entry.seconds for entry in result.recoveries), key=lambda seconds: seconds.total)
 
 
 async def _tell_epochs(cluster: LocalCluster, say: Callable[[str], None]) -> None:
-    told: set[int] = set()
+    reported: set[int] = set()
     while True:
         try:
             document = await cluster.call("GET", "/v1/epochs?limit=10")
@@ -227,9 +230,9 @@ async def _tell_epochs(cluster: LocalCluster, say: Callable[[str], None]) -> Non
             say(f"  (asking for epochs: {error})")
             document = {"epochs": []}
         for epoch in reversed(document["epochs"]):
-            if epoch["epoch"] in told or epoch["state"] not in {"committed", "aborted"}:
+            if epoch["epoch"] in reported or epoch["state"] not in {"committed", "aborted"}:
                 continue
-            told.add(epoch["epoch"])
+            reported.add(epoch["epoch"])
             if epoch["state"] == "committed":
                 in_flight = f"{epoch['in_flight']} message{'s' * (epoch['in_flight'] != 1)} in flight"
                 say(f"  epoch {epoch['epoch']} committed in {epoch['duration_ms']} ms, {in_flight}")
@@ -258,7 +261,7 @@ async def _kill_leader(cluster: LocalCluster, say: Callable[[str], None], result
     result.election_seconds.append(round(took, 3))
     say(f"{successor} leads after {took:.2f} s")
     await cluster.start_coordinator(victim)
-    say(f"{leader} is started again and catches up")
+    say(f"{leader} is restarted and catches up")
 
 
 async def last_epoch(cluster: LocalCluster) -> None:
@@ -278,13 +281,13 @@ async def last_epoch(cluster: LocalCluster) -> None:
 
 async def _begin_epoch(cluster: LocalCluster) -> int:
     loop = asyncio.get_running_loop()
-    limit = loop.time() + KILL_WAIT_SECONDS
+    deadline = loop.time() + KILL_WAIT_SECONDS
     while True:
         try:
             return int((await cluster.call("POST", "/v1/epochs", {"reason": "the last one"}))["epoch"])
         except Refused as error:
             # Right after a recovery some participants may not have the new topology yet.
-            if error.code not in {"not-ready", "epoch-open"} or loop.time() > limit:
+            if error.code not in {"not-ready", "epoch-open"} or loop.time() > deadline:
                 raise
         await asyncio.sleep(0.02)
 
@@ -298,7 +301,7 @@ async def _wait_no_open_epoch(cluster: LocalCluster) -> None:
 
 
 async def _hear_the_rule(cluster: LocalCluster, result: Result) -> None:
-    """Wait for the verdict on the last epoch, and note each epoch in which the money was not known to be right."""
+    """Wait until the ``money`` rule has checked the last epoch, and record every verdict other than "held"."""
     last = (await cluster.call("GET", "/v1/epochs/latest?fresh=1"))["epoch"]
     rule: dict[str, Any] = {}
     for _ in range(1000):
@@ -310,15 +313,15 @@ async def _hear_the_rule(cluster: LocalCluster, result: Result) -> None:
         result.problems.append(f"rule money has no verdict on epoch {last}")
     result.rule_held_through = rule["last_held"] or 0
     result.problems += [
-        f"epoch {each['last']}: rule money is {each['state']}: {each['says']}"
-        for each in rule["verdicts"]
-        if each["state"] != "held"
+        f"epoch {verdict['last']}: rule money is {verdict['state']}: {verdict['says']}"
+        for verdict in rule["verdicts"]
+        if verdict["state"] != "held"
     ]
 
 
 async def judge(cluster: LocalCluster, bank: BankProcess, result: Result) -> list[summary.EpochSums]:
-    """Verify every kept epoch offline, check the sums of each cut, and audit the bank's own ledger. Fills in `result`."""
-    # No epoch commits any more, so nothing goes after this round while the store is read.
+    """Verify every retained epoch offline, check each cut's sums, and audit the bank's ledger. Fill in `result`."""
+    # Collect garbage first. No more epochs commit, so nothing is deleted while the store is being read.
     await cluster.call("POST", "/v1/store/gc", {})
     document = await cluster.call("GET", "/v1/epochs?limit=1000&fresh=1")
     for epoch in document["epochs"]:
@@ -330,21 +333,21 @@ async def judge(cluster: LocalCluster, bank: BankProcess, result: Result) -> lis
     keys = cluster.keys
     accounts = 2 * result.participants
     sums = [summary.sum_bank(store, epoch, keys, accounts=accounts) for epoch in summary.committed_epochs(store)]
-    found = {each.epoch for each in sums}
-    if found != listed:
+    stored = {cut.epoch for cut in sums}
+    if stored != listed:
         result.problems.append(
-            f"the ledger lists epochs {sorted(listed)} as committed, the store holds {sorted(found)}"
+            f"the ledger lists epochs {sorted(listed)} as committed, the store holds {sorted(stored)}"
         )
-    for each in sums:
-        result.problems += [f"epoch {each.epoch}: {finding}" for finding in each.findings]
-        if each.total != each.expected:
-            result.problems.append(f"epoch {each.epoch}: {each.total} cents instead of {each.expected}")
-        if each.orders_made != each.orders_found:
-            result.problems.append(f"epoch {each.epoch}: {each.orders_found} orders found, {each.orders_made} made")
+    for cut in sums:
+        result.problems += [f"epoch {cut.epoch}: {finding}" for finding in cut.findings]
+        if cut.total != cut.expected:
+            result.problems.append(f"epoch {cut.epoch}: {cut.total} cents instead of {cut.expected}")
+        if cut.orders_made != cut.orders_found:
+            result.problems.append(f"epoch {cut.epoch}: {cut.orders_found} orders found, {cut.orders_made} made")
     result.epochs_committed = (await cluster.call("GET", "/v1/status?fresh=1"))["epochs"]["committed"]
-    result.totals = [each.total for each in sums]
-    result.in_flight_recorded = sum(each.in_flight for each in sums)
-    result.orders_made = max((each.orders_made for each in sums), default=0)
+    result.totals = [cut.total for cut in sums]
+    result.in_flight_recorded = sum(cut.in_flight for cut in sums)
+    result.orders_made = max((cut.orders_made for cut in sums), default=0)
     if sums:
         audit, problems = charges.audit_orders(bank.charges(), charges.paid_orders(store, sums[-1].epoch))
         result.problems += problems
@@ -352,9 +355,9 @@ async def judge(cluster: LocalCluster, bank: BankProcess, result: Result) -> lis
         result.charges_duplicated = len(audit.duplicated)
         result.charges_lost = len(audit.lost)
         result.charges_cents = audit.cents
-    known = (await cluster.call("GET", "/v1/incarnations?fresh=1"))["rollbacks"]
-    result.rollbacks = len(known)
-    if known and known[0]["state"] != "done":
-        result.problems.append(f"incarnation {known[0]['incarnation']} never began: {known[0]['state']}")
+    rollbacks = (await cluster.call("GET", "/v1/incarnations?fresh=1"))["rollbacks"]
+    result.rollbacks = len(rollbacks)
+    if rollbacks and rollbacks[0]["state"] != "done":
+        result.problems.append(f"incarnation {rollbacks[0]['incarnation']} never began: {rollbacks[0]['state']}")
     result.consistent = bool(sums) and not result.problems
     return sums

@@ -1,4 +1,4 @@
-"""Starts a mosquitto for the demo as a child process: on loopback, with password and queue limits, without Nagle's delay."""
+"""Starts a mosquitto broker for the demo: on loopback, with a password, queue limits and TCP_NODELAY."""
 
 from __future__ import annotations
 
@@ -69,8 +69,8 @@ async def start_broker(folder: Path) -> tuple[children.Child, str]:
     configuration.write_text("\n".join(lines) + "\n", encoding="utf-8")
     child = await children.start("mosquitto", [program, "-c", str(configuration)], log=folder / "mosquitto.log")
     loop = asyncio.get_running_loop()
-    limit = loop.time() + START_SECONDS
-    while loop.time() < limit and child.running:
+    deadline = loop.time() + START_SECONDS
+    while loop.time() < deadline and child.running:
         try:
             _, writer = await asyncio.open_connection("127.0.0.1", port)
         except OSError:

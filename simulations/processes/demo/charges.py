@@ -1,4 +1,4 @@
-"""Starts the bank outside as the demo's child process, and compares its ledger with the cluster's last cut."""
+"""Starts the demo's external bank as a child process, and compares its ledger with the cluster's last cut."""
 
 from __future__ import annotations
 
@@ -42,14 +42,14 @@ class BankProcess:
         return read_ledger(self.ledger) if self.ledger.exists() else []
 
     async def wait_charge(self) -> Charge:
-        """Wait for the next charge. It is in the ledger then, and its answer has not left yet.
+        """Wait for the next charge, returning after it is recorded but before the bank has replied.
 
         Raises:
             ClusterFailed: The bank makes no charge.
         """
         loop = asyncio.get_running_loop()
-        before, limit = self._size(), loop.time() + CHARGE_WAIT_SECONDS
-        while loop.time() < limit:
+        before, deadline = self._size(), loop.time() + CHARGE_WAIT_SECONDS
+        while loop.time() < deadline:
             await asyncio.sleep(POLL_SECONDS)
             if self._size() > before:
                 return self.charges()[-1]
@@ -97,25 +97,25 @@ def audit_orders(charges: Sequence[Charge], paid: dict[int, str]) -> tuple[Audit
     Returns:
         Orders that were charged more than once or never, and other differences, in sentences.
     """
-    found = audit(charges, (f"order-{number}" for number in paid))
+    report = audit(charges, (f"order-{number}" for number in paid))
     by_order = {charge.order: charge for charge in charges}
     problems = []
-    if found.duplicated:
-        problems.append(f"charged more than once: {some(found.duplicated)}")
-    if found.lost:
-        problems.append(f"never charged, and counted as paid: {some(found.lost)}")
+    if report.duplicated:
+        problems.append(f"charged more than once: {some(report.duplicated)}")
+    if report.lost:
+        problems.append(f"never charged, and counted as paid: {some(report.lost)}")
     for number, receipt in sorted(paid.items()):
         charge = by_order.get(f"order-{number}")
-        if charge is None or charge.order in found.duplicated:
+        if charge is None or charge.order in report.duplicated:
             continue
         if charge.receipt != receipt:
             problems.append(f"order-{number} has receipt {receipt}; the bank's is {charge.receipt}")
         if charge.cents != price(number):
             problems.append(f"order-{number} was charged {charge.cents} cents; its price is {price(number)}")
-    return found, problems
+    return report, problems
 
 
 def some(orders: Sequence[str]) -> str:
-    """The first few, for a message."""
+    """Format the first few orders for an error message."""
     more = f" and {len(orders) - SHOWN_MAX} more" if len(orders) > SHOWN_MAX else ""
     return f"{', '.join(orders[:SHOWN_MAX])}{more}"

@@ -1,4 +1,4 @@
-"""Child processes. They are started, watched and ended (by their ids) here, and never outlive this process."""
+"""Starts, monitors and stops child processes, which never outlive this process."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ TERM_GRACE_SECONDS = 5.0
 
 
 def _die_with_parent() -> None:
-    """Runs in the child before exec: the kernel kills it when the parent ends. Linux only; elsewhere atexit ends the children."""
+    """Ask the kernel to kill this child when its parent exits. Runs before exec, and has an effect only on Linux."""
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
 
@@ -29,7 +29,7 @@ class Child:
 
     Attributes:
         name: Name in messages.
-        tail: Last lines of its standard error.
+        log: The file that receives its standard error.
     """
 
     def __init__(
@@ -101,7 +101,7 @@ class Child:
         self.ended_on_purpose = False
 
     def close_input(self) -> None:
-        """End its standard input."""
+        """Close its standard input."""
         assert self._process.stdin is not None
         self._process.stdin.close()
 
@@ -134,7 +134,7 @@ async def start(
         log: File to which standard error is appended.
         die_with_parent: End the child when this process ends.
         variables: Variables that are added to this process's environment.
-        user: Whose rights it has; None: ours.
+        user: The OS user to run as; None keeps the current one.
     """
     before: Callable[[], None] | None = _die_with_parent if die_with_parent else None
     # A child must not become a worker of the fleet that the shell points to.

@@ -1,4 +1,4 @@
-"""A cluster in a folder: secret, certificates and configuration files, and its coordinators and participants as processes."""
+"""A local cluster: writes its secret, certificates and configuration to a folder, and runs its processes."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Hosts(Protocol):
     addresses: dict[str, str]
 
     def on(self, name: str) -> list[str]:
-        """The words before a command that is to run on this host."""
+        """Return the prefix that runs a command on this host."""
         ...
 
 
@@ -106,13 +106,13 @@ class LocalCluster:
             self.coordinators.append(Coordinator(name, http, raft, self.folder / f"{name}.toml"))
         if len(names) > 1:
             make_certificates(self.folder / "tls", dict.fromkeys(names, ("127.0.0.1",)))
-        for each in self.coordinators:
-            each.config.write_text(self._config_text(each, policy), encoding="utf-8")
+        for coordinator in self.coordinators:
+            coordinator.config.write_text(self._config_text(coordinator, policy), encoding="utf-8")
         (self.folder / "cleancut.json").write_text(
             json.dumps(
                 {
                     "cluster": self.name,
-                    "coordinators": [each.http for each in self.coordinators],
+                    "coordinators": [coordinator.http for coordinator in self.coordinators],
                     "secret_file": self.secret_file,
                     "store": self.store,
                 },
@@ -130,18 +130,18 @@ class LocalCluster:
         if (folder := folder_of(self.store)) is not None:
             Path(folder).mkdir(mode=0o700, parents=True, exist_ok=True)
             self.store_url = self.store_url and str(Path(folder).resolve())
-        # An earlier run has left its epochs there.
+        # Use a new cluster name if an earlier run has left its epochs in this store.
         if self.store_url and any(connect(self.store, cluster_name(self.name), writable=True).list("")):
             self.name = f"{self.name}-{secrets.token_hex(4)}"
 
-    def _config_text(self, one: Coordinator, policy: dict[str, Any]) -> str:
+    def _config_text(self, coordinator: Coordinator, policy: dict[str, Any]) -> str:
         text = [
-            f'id = "{one.id}"',
+            f'id = "{coordinator.id}"',
             f'cluster = "{self.name}"',
-            f"data_dir = {json.dumps(str(self.folder / one.id))}",
+            f"data_dir = {json.dumps(str(self.folder / coordinator.id))}",
             f"store = {json.dumps(self.store)}",
-            f'http = "{one.http}"',
-            f'raft = "{one.raft}"',
+            f'http = "{coordinator.http}"',
+            f'raft = "{coordinator.raft}"',
             f"secret_file = {json.dumps(self.secret_file)}",
         ]
         if self.hosts is not None:
@@ -150,8 +150,8 @@ class LocalCluster:
             tls = self.folder / "tls"
             text += ["[tls]", f"ca = {json.dumps(str(tls / 'ca.pem'))}"]
             text += [
-                f"cert = {json.dumps(str(tls / f'{one.id}.pem'))}",
-                f"key = {json.dumps(str(tls / f'{one.id}.key'))}",
+                f"cert = {json.dumps(str(tls / f'{coordinator.id}.pem'))}",
+                f"key = {json.dumps(str(tls / f'{coordinator.id}.key'))}",
             ]
             for other in self.coordinators:
                 text += [f"[peers.{other.id}]", f'raft = "{other.raft}"', f'http = "{other.http}"']
@@ -164,16 +164,23 @@ class LocalCluster:
         self._session = aiohttp.ClientSession(
             headers={"Authorization": f"Bearer {token}"}, timeout=aiohttp.ClientTimeout(total=10)
         )
-        for each in self.coordinators:
-            await self.start_coordinator(each)
+        for coordinator in self.coordinators:
+            await self.start_coordinator(coordinator)
         await self.wait_leader()
 
-    async def start_coordinator(self, one: Coordinator) -> None:
-        """Start one coordinator, perhaps again."""
-        one.child = await children.start(
-            one.id,
-            [*self._on(one.id), sys.executable, "-m", "coordinator.runtime.service", "--config", str(one.config)],
-            log=self.folder / "logs" / f"{one.id}.log",
+    async def start_coordinator(self, coordinator: Coordinator) -> None:
+        """Start or restart one coordinator."""
+        coordinator.child = await children.start(
+            coordinator.id,
+            [
+                *self._on(coordinator.id),
+                sys.executable,
+                "-m",
+                "coordinator.runtime.service",
+                "--config",
+                str(coordinator.config),
+            ],
+            log=self.folder / "logs" / f"{coordinator.id}.log",
             variables=self.variables,
         )
 
@@ -218,7 +225,7 @@ class LocalCluster:
         return answer
 
     async def call(self, method: str, path: str, body: dict[str, Any] | None = None) -> dict[str, Any]:
-        """Make one API call to the first coordinator that answers. The one that answered last is asked first.
+        """Make one API call, trying the running coordinators in order until one answers.
 
         Raises:
             Unreachable: No coordinator answers.
@@ -226,12 +233,12 @@ class LocalCluster:
         """
         assert self._session is not None
         problem = "no coordinator runs"
-        for each in self._running():
+        for coordinator in self._running():
             try:
-                async with self._session.request(method, f"http://{each.http}{path}", json=body) as response:
+                async with self._session.request(method, f"http://{coordinator.http}{path}", json=body) as response:
                     document: dict[str, Any] = await response.json()
             except (TimeoutError, aiohttp.ClientError, OSError) as error:
-                problem = f"{each.http}: {error}"
+                problem = f"{coordinator.http}: {error}"
                 continue
             if response.status in {502, 503, 504}:
                 problem = str(document.get("error", document))
@@ -243,7 +250,11 @@ class LocalCluster:
         raise Unreachable(problem)
 
     def _running(self) -> list[Coordinator]:
-        return [each for each in self.coordinators if each.child is not None and each.child.running]
+        return [
+            coordinator
+            for coordinator in self.coordinators
+            if coordinator.child is not None and coordinator.child.running
+        ]
 
     async def wait_leader(self, *, other_than: str = "") -> tuple[str, float]:
         """Wait until a coordinator leads and answers a fresh read.
@@ -254,17 +265,17 @@ class LocalCluster:
         loop = asyncio.get_running_loop()
         begun = loop.time()
         while loop.time() - begun < READY_SECONDS:
-            for each in self._running():
-                leader = await self._leader_according_to(each)
+            for coordinator in self._running():
+                leader = await self._leader_according_to(coordinator)
                 if leader and leader != other_than:
                     return leader, loop.time() - begun
             await self.work_for(POLL_SECONDS)
         raise ClusterFailed(f"no leader within {READY_SECONDS:.0f} s; the logs are in {self.folder / 'logs'}")
 
-    async def _leader_according_to(self, one: Coordinator) -> str:
+    async def _leader_according_to(self, coordinator: Coordinator) -> str:
         assert self._session is not None
         try:
-            async with self._session.get(f"http://{one.http}/v1/status?fresh=1") as response:
+            async with self._session.get(f"http://{coordinator.http}/v1/status?fresh=1") as response:
                 if response.status != 200:
                     return ""
                 return str((await response.json()).get("leader") or "")
@@ -286,24 +297,27 @@ class LocalCluster:
         for child in self._watched():
             if not child.running:
                 raise ClusterFailed(
-                    f"{child.name} ended by itself with {child.returncode}; the end of {child.log}:\n{child.last_lines()}"
+                    f"{child.name} exited unexpectedly with code {child.returncode}; "
+                    f"the end of {child.log}:\n{child.last_lines()}"
                 )
 
     def _watched(self) -> list[children.Child]:
-        coordinators = [each.child for each in self.coordinators if each.child is not None]
+        coordinators = [coordinator.child for coordinator in self.coordinators if coordinator.child is not None]
         return [child for child in [*self.participants.values(), *coordinators] if not child.ended_on_purpose]
 
     def coordinator(self, name: str) -> Coordinator:
         """One coordinator by id."""
-        return next(each for each in self.coordinators if each.id == name)
+        return next(coordinator for coordinator in self.coordinators if coordinator.id == name)
 
     async def stop(self, *, in_order: bool = False) -> None:
-        """End all processes that this object has started, participants first. `in_order` gives them the time to leave."""
+        """Stop all processes, participants first. With `in_order`, participants shut down gracefully."""
         if not in_order:
             for child in self.participants.values():
                 child.close_input()
         await asyncio.gather(*(child.stop() for child in self.participants.values()))
-        await asyncio.gather(*(each.child.stop() for each in self.coordinators if each.child is not None))
+        await asyncio.gather(
+            *(coordinator.child.stop() for coordinator in self.coordinators if coordinator.child is not None)
+        )
         if self._session is not None:
             await self._session.close()
             self._session = None

@@ -1,4 +1,4 @@
-"""``cleancut demo``."""
+"""``cleancut demo``: runs the bank demo or a scripted topology on a local cluster, and prints the results."""
 
 from __future__ import annotations
 
@@ -38,36 +38,36 @@ if TYPE_CHECKING:
     type=click.Choice(["websocket", "mqtt"]),
     default="websocket",
     show_default=True,
-    help="What carries the messages; mqtt starts a mosquitto of its own.",
+    help="Message transport; mqtt starts its own mosquitto broker.",
 )
 @click.option(
     "--dir",
     "folder",
     type=click.Path(file_okay=False, path_type=Path),
     default=None,
-    help="Where everything is put, and stays. Must be new or empty. Without it: a temporary folder, removed at the end.",
+    help="A new or empty folder for data and logs, kept afterwards. Default: a temporary folder, removed at the end.",
 )
 @click.option(
     "--keep",
     is_flag=True,
-    help="Leave the cluster running until Ctrl-C, start processes again that end, and say how to look at it.",
+    help="Keep the cluster running until Ctrl-C, restart processes that exit, and print commands for inspecting it.",
 )
 @click.option(
     "--topology", type=click.Path(dir_okay=False, path_type=Path), help="Run this .top file instead of the bank."
 )
 @click.option("--events", type=click.Path(dir_okay=False, path_type=Path), help="The .events script for --topology.")
 @click.option(
-    "--careless", is_flag=True, help="Let orders be charged without a step, as one must not: the demo then has to fail."
+    "--careless", is_flag=True, help="Charge orders without a step. This is a deliberate bug, so the demo should fail."
 )
 @click.option(
     "--durability",
     type=click.Choice(["epoch", "turn"]),
     default="epoch",
     show_default=True,
-    help="What a crash costs: everybody goes back to an epoch, or one participant goes on from its log of turns.",
+    help="After a crash, all participants roll back to an epoch, or only the crashed one resumes from its turn log.",
 )
-@click.option("--store", help="Where the epochs go, and stay: a folder, s3://bucket/prefix or another store's URL.")
-@click.option("--json", "as_json", is_flag=True, help="One JSON document at the end, nothing else on standard output.")
+@click.option("--store", help="Epoch store, kept afterwards: a folder, s3://bucket/prefix or another store's URL.")
+@click.option("--json", "as_json", is_flag=True, help="Print only a final JSON document on standard output.")
 def demo(
     *,
     seconds: float,
@@ -85,18 +85,18 @@ def demo(
 ) -> None:
     """Run a whole cluster on this machine, kill participants and the leader, and verify every cut and every charge.
 
-    The cluster consists of real processes on loopback. Accounts send money to each other, and orders are charged at a bank
-    outside and pass through a pipeline. An epoch commits every second. The demo kills two participants, one of them in the
-    middle of a charge, and the leader in the middle of an epoch, and starts them again. The cluster recovers by itself. At the
-    end the demo verifies every manifest offline. Every cut must hold the same money to the cent, and the bank's own ledger
-    must have each charge exactly once.
+    The cluster consists of real processes on loopback. Accounts send money to each other, and orders are charged at an
+    external bank and pass through a pipeline. An epoch commits every second. The demo kills and restarts two
+    participants, one of them during a charge, and the leader during an epoch. The cluster recovers automatically.
+    Finally, the demo verifies every manifest offline. Every cut must hold the same total to the cent, and the bank's
+    own ledger must contain each charge exactly once.
 
-    With --topology and --events it runs a scripted network instead, in which servers pass tokens to each other. Each server is a
-    process, and every cut must hold exactly the file's tokens.
+    With --topology and --events it runs a scripted network instead, in which servers pass tokens to each other. Each
+    server is a process, and every cut must hold exactly the number of tokens in the topology file.
     """
     if (topology is None) != (events is None):
-        raise click.UsageError("--topology and --events go together")
-    made = folder is None
+        raise click.UsageError("--topology and --events must be used together")
+    is_temporary = folder is None
     if folder is None:
         folder = Path(tempfile.mkdtemp(prefix="cleancut-demo-"))
     else:
@@ -124,16 +124,27 @@ def demo(
             )
         )
     finally:
-        if made:
+        if is_temporary:
             shutil.rmtree(folder, ignore_errors=True)
     sys.exit(code)
 
 
 async def _whole(
-    folder: Path, seconds: float, participants: int, coordinator_count: int, transport: str, topology: Path | None,
-    events: Path | None, say: Callable[[str], None], *, as_json: bool, keep: bool, careless: bool,
-    durability: str, store: str | None,
-) -> int:  # fmt: skip
+    folder: Path,
+    seconds: float,
+    participants: int,
+    coordinator_count: int,
+    transport: str,
+    topology: Path | None,
+    events: Path | None,
+    say: Callable[[str], None],
+    *,
+    as_json: bool,
+    keep: bool,
+    careless: bool,
+    durability: str,
+    store: str | None,
+) -> int:
     task = asyncio.current_task()
     assert task is not None
     loop = asyncio.get_running_loop()
@@ -147,13 +158,13 @@ async def _whole(
     layout = scripted.read_topology(topology) if topology is not None else None
     script = scripted.read_script(events, layout) if events is not None and layout is not None else []
     cluster = LocalCluster(folder, coordinator_count=coordinator_count, store_url=store)
-    broker = outside = None
+    broker = bank_process = None
     try:
         say(f"a cluster in {folder}")
         # A scripted run kills no process.
         policy = {**scripted.POLICY, "durability": "epoch" if layout is not None else durability}
         if keep:
-            policy["max_rollbacks"] = 0  # however long a disk is full, the cluster comes back afterwards
+            policy["max_rollbacks"] = 0  # unlimited, so the cluster recovers however long a disk stays full
         await asyncio.to_thread(cluster.prepare, policy)
         if store:
             say(f"its epochs go to {cluster.store}, as cluster {cluster.name}")
@@ -167,10 +178,10 @@ async def _whole(
             code = _tell_scripted(sums, say, as_json=as_json)
         else:
             result = bank.Result()
-            outside = await charges.start_bank(folder)
+            bank_process = await charges.start_bank(folder)
             await bank.run(
                 cluster,
-                outside,
+                bank_process,
                 participants=participants,
                 transport=setting,
                 seconds=seconds,
@@ -179,21 +190,21 @@ async def _whole(
                 careless=careless,
                 durability=durability,
             )
-            await bank.judge(cluster, outside, result)
+            await bank.judge(cluster, bank_process, result)
             code = _tell_bank(result, say, as_json=as_json)
         if keep:
             _tell_keep(folder, say)
-            coordinators = [each.child for each in cluster.coordinators if each.child is not None]
+            coordinators = [coordinator.child for coordinator in cluster.coordinators if coordinator.child is not None]
             await keep_running([*cluster.participants.values(), *coordinators], say)
     except asyncio.CancelledError:
-        say("ending: every process that the demo started is stopped")
+        say("stopping all processes that the demo started")
         code = 0 if keep else 130
     finally:
         await cluster.stop(in_order=keep)
         if broker is not None:
             await broker.stop()
-        if outside is not None:
-            await outside.child.stop()
+        if bank_process is not None:
+            await bank_process.child.stop()
     return code
 
 
@@ -205,7 +216,7 @@ def _tell_bank(result: Result, say: Callable[[str], None], *, as_json: bool) -> 
     if as_json:
         click.echo(msgspec.json.encode(result).decode())
     else:
-        right = sum(1 for total in result.totals if total == result.total_expected)
+        correct = sum(1 for total in result.totals if total == result.total_expected)
         say("")
         say(f"epochs committed           {result.epochs_committed}")
         say(f"epochs aborted             {result.epochs_aborted}")
@@ -213,16 +224,18 @@ def _tell_bank(result: Result, say: Callable[[str], None], *, as_json: bool) -> 
             say(f"  epoch {abort['epoch']}: {bank.abort_words(abort)}")
         say(f"messages handled           {result.messages}")
         say(f"in-flight recorded         {result.in_flight_recorded} messages, over all cuts")
-        say(f"money in each cut          {result.total_expected / 100:.2f} in {right} of {len(result.totals)} cuts")
+        say(f"money in each cut          {result.total_expected / 100:.2f} in {correct} of {len(result.totals)} cuts")
         say(f"rule money, while it ran   last held in epoch {result.rule_held_through}")
         accounted = "; every cut accounts for each one" if result.consistent else ""
         say(f"orders made                {result.orders_made}{accounted}")
         say(f"longest stall by a cut     {result.max_stall_ms:.1f} ms (outside of cuts: {result.idle_stall_ms:.1f} ms)")
         for seconds in result.election_seconds:
             say(f"leader killed, next after  {seconds:.2f} s")
-        for each in result.recoveries:
-            came_from = f"epoch {each.epoch}" if each.epoch else "its log of turns"
-            say(f"{each.participant} killed, work after".ljust(27) + f"{each.seconds.total:.2f} s ({came_from})")
+        for recovery in result.recoveries:
+            came_from = f"epoch {recovery.epoch}" if recovery.epoch else "its turn log"
+            say(
+                f"{recovery.participant} killed, work after".ljust(27) + f"{recovery.seconds.total:.2f} s ({came_from})"
+            )
         say(f"rollbacks                  {result.rollbacks}")
         say(
             f"the bank's own ledger      {result.charges} charges, {result.charges_cents / 100:.2f}: "
@@ -233,30 +246,30 @@ def _tell_bank(result: Result, say: Callable[[str], None], *, as_json: bool) -> 
         say(
             "every manifest verified offline: consistent"
             if result.consistent
-            else "NOT CONSISTENT: what is wrong is said above"
+            else "NOT CONSISTENT: see the problems above"
         )
     return 0 if result.consistent else 4
 
 
 def _tell_scripted(sums: list[EpochSums], say: Callable[[str], None], *, as_json: bool) -> int:
-    right = all(each.right for each in sums)
+    consistent = all(cut.right for cut in sums)
     if as_json:
         document = {
             "epochs_committed": len(sums),
-            "totals": [each.total for each in sums],
+            "totals": [cut.total for cut in sums],
             "total_expected": sums[0].expected if sums else None,
-            "in_flight_recorded": sum(each.in_flight for each in sums),
-            "consistent": right,
-            "problems": [finding for each in sums for finding in each.findings],
+            "in_flight_recorded": sum(cut.in_flight for cut in sums),
+            "consistent": consistent,
+            "problems": [finding for cut in sums for finding in cut.findings],
         }
         click.echo(json.dumps(document))
     else:
         say(
             f"{len(sums)} snapshots, each with exactly the file's tokens"
-            if right
-            else "WRONG: tokens are missing or too many"
+            if consistent
+            else "WRONG: a snapshot is invalid or has the wrong number of tokens"
         )
-    return 0 if right else 4
+    return 0 if consistent else 4
 
 
 def _tell_keep(folder: Path, say: Callable[[str], None]) -> None:
@@ -272,5 +285,5 @@ def _tell_keep(folder: Path, say: Callable[[str], None]) -> None:
         "epoch state latest account/a1",
     ):
         say(f"  cleancut {command}")
-    say("a participant or coordinator that ends is started again")
+    say("participants and coordinators are restarted if they exit")
     say("Ctrl-C ends it")

@@ -1,9 +1,10 @@
-"""The bank outside of the cluster: a process that charges cards and keeps a ledger of its own.
+"""The demo's external bank: a process that charges cards and keeps its own ledger.
 
-``python -m simulations.processes.demo.outside LEDGER.jsonl [ANSWER_MS [HOST]]`` prints ``{"url": ...}`` and serves until its standard input ends, or SIGTERM.
+``python -m simulations.processes.demo.outside LEDGER.jsonl [ANSWER_MS [HOST]]`` prints ``{"url": ...}`` and serves
+until its standard input closes or it receives SIGTERM.
 
-This bank has no idempotency: each request that reaches it is one more charge. It writes the charge to the ledger on its disk before
-it answers. So the ledger shows what was charged twice or never.
+The bank is deliberately not idempotent: every request is a new charge, which is written to disk before the reply. The
+ledger therefore reveals duplicate and missing charges.
 
     POST /charges {"token", "order", "cents"}   -> {"receipt"}
     GET  /charges/{token}                       -> {"receipt"} of the first charge with this token, or 404
@@ -33,7 +34,7 @@ class Charge(msgspec.Struct, frozen=True, kw_only=True):
 
     receipt: str
     token: str
-    """The client's token for this charge."""
+    """The client's id for this charge, normally a step id. Used for lookups, never for deduplication."""
     order: str
     cents: int
 
@@ -48,7 +49,7 @@ class OutsideBank:
     """The bank's state: an append-only file, and the first charge of each token."""
 
     def __init__(self, ledger: Path, *, answer_seconds: float = 0.0) -> None:
-        """Open a ledger, or begin a new one.
+        """Open or create a ledger.
 
         Args:
             ledger: File with one JSON document per line.
@@ -94,10 +95,10 @@ class OutsideBank:
 
     async def _post(self, request: web.Request) -> web.Response:
         try:
-            wanted = msgspec.json.decode(await request.read(), type=_Request)
+            body = msgspec.json.decode(await request.read(), type=_Request)
         except msgspec.MsgspecError as error:
             return web.json_response({"error": str(error)}, status=400)
-        receipt = self.charge(wanted.token, wanted.order, wanted.cents)
+        receipt = self.charge(body.token, body.order, body.cents)
         await asyncio.sleep(self._answer_seconds)
         return web.json_response({"receipt": receipt})
 
@@ -147,7 +148,7 @@ def read_ledger(path: Path) -> list[Charge]:
     """Read all charges, in order. An incomplete last line does not count: the bank has not answered that charge yet.
 
     Raises:
-        msgspec.MsgspecError: A line is no charge.
+        msgspec.MsgspecError: A line is not a valid charge.
     """
     lines, _, _ = path.read_bytes().rpartition(b"\n")
     return [msgspec.json.decode(line, type=Charge) for line in lines.splitlines()]

@@ -1,10 +1,10 @@
 """Finds free ports for processes that are about to start.
 
-They are below the range from which the system gives ports to outgoing connections (32768 and up on Linux, 49152 elsewhere).
-Otherwise a client could get the port before the new process listens on it.
+The ports are below the ephemeral range (32768 and up on Linux, 49152 elsewhere). Otherwise an outgoing connection
+could take a port before the new process listens on it.
 
-Until that process listens, and whenever it is started again, its port looks free to others who search. So whoever searches first claims a
-block of ports: it binds the UDP port with the block's first number, and holds it until it ends.
+Until that process listens, and during each restart, its port looks free to other allocators. Each allocator therefore
+first claims a block of ports, by binding the block's first number as a UDP port and holding it until it exits.
 """
 
 from __future__ import annotations
@@ -24,20 +24,20 @@ _claimed: set[int] = set()
 
 
 def free_ports(count: int) -> list[int]:
-    """Free ports of the loopback interface, all different. No process that still runs has got one of them from here before.
+    """Return distinct free loopback ports, from blocks that no other running process has claimed.
 
     Raises:
         ConfigError: There are not enough free ports.
     """
     global _next
-    found: list[int] = []
+    ports: list[int] = []
     for _ in range(BEHIND - FIRST):
-        if len(found) == count:
-            return found
+        if len(ports) == count:
+            return ports
         port, _next = _next, _next + 1 if _next + 1 < BEHIND else FIRST
         if _claim(port - port % BLOCK) and _is_free(port):
-            found.append(port)
-    raise ConfigError("ports", f"{count} free ports between {FIRST} and {BEHIND} are needed; {len(found)} were found")
+            ports.append(port)
+    raise ConfigError("ports", f"{count} free ports between {FIRST} and {BEHIND} are needed; {len(ports)} were found")
 
 
 def _claim(block: int) -> bool:

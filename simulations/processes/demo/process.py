@@ -2,7 +2,7 @@
 
 It reads commands from standard input, one JSON document a line, and answers each with one line on standard output:
 ``{"do": "ingest", "agent": ..., "send": [target, amount]}``, ``{"do": "statistics"}``, ``{"do": "returns"}``,
-``{"do": "leave"}``. On SIGTERM it leaves in order. At the end of its input it just stops.
+``{"do": "leave"}``. On SIGTERM it shuts down gracefully. When standard input closes, it stops immediately.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ from simulations.processes.demo import tokens
 from simulations.processes.demo.stall import StallMeter
 
 EXIT_ENDED = 3
-"""Exit code if the participant was ended, for example because another one has its name."""
+"""Exit code after a fatal participant error, such as being fenced by another process with the same name."""
 RETURN_POLL_SECONDS = 0.002
 CALM_SECONDS = 20.0
-"""How long the process waits for its first turn in order to measure it."""
+"""After waiting this long for the first turn, polling slows to `CALM_POLL_SECONDS`."""
 CALM_POLL_SECONDS = 0.2
 
 
@@ -49,7 +49,7 @@ class Spec(msgspec.Struct, frozen=True, kw_only=True):
     """(name, tokens) of a scripted run's servers."""
     targets: tuple[str, ...] | None = None
     local: str = ""
-    """Folder that outlives the process: incarnation, effect ledger, log of turns."""
+    """Folder that outlives the process: incarnation, effect ledger, turn log."""
     durability: str = "epoch"
     """The cluster's durability: ``epoch`` or ``turn``."""
     bank: str = ""
@@ -59,19 +59,19 @@ class Spec(msgspec.Struct, frozen=True, kw_only=True):
     cards: str = ""
     """Address of a service that is asked before each charge."""
     takes: bool = False
-    """Take the agents of participants that stay away."""
+    """Take over the agents of participants that remain unavailable."""
     listen: str = ""
     checks_money: bool = False
     """Host the rule `agents.money`."""
 
     def make(self, kind: str, name: str) -> Agent:
-        """Make one of the bank's agents."""
+        """Create one of the bank demo's agents."""
         return bank.make(kind, name, self.accounts, self.bank, careless=self.careless, cards=self.cards)
 
     def make_agents(self) -> list[Agent]:
-        """Make the agents that this process hosts."""
-        made = [self.make(kind, name) for kind, name in self.agents]
-        return [*made, *(tokens.Server(name, tokens=count) for name, count in self.servers)]
+        """Create the agents that this process hosts."""
+        bank_agents = [self.make(kind, name) for kind, name in self.agents]
+        return [*bank_agents, *(tokens.Server(name, tokens=count) for name, count in self.servers)]
 
 
 async def _commands() -> asyncio.StreamReader:
@@ -86,31 +86,31 @@ def _answer(document: dict[str, Any]) -> None:
 
 
 class Returns:
-    """Incarnation -> end of this participant's first new turn in it, on the monotonic clock, which all processes share."""
+    """Records when the first turn after each recovery finishes, on the monotonic clock that all processes share."""
 
     def __init__(self, participant: Participant, times: dict[str, float]) -> None:
         self._participant = participant
         self.first_turns: dict[int, float] = {}
         self.times = times
-        """Instants of this process. ``started``: all modules are imported. ``entered``: the state is back from the log, if there is one.
-        ``resumed``: the first turn after that is over. With ``_cpu``: CPU seconds until then."""
+        """Startup timestamps. ``started``: modules are imported. ``entered``: state is recovered from the log, if any.
+        ``resumed``: the first turn after that has finished. Keys ending in ``_cpu`` hold CPU seconds instead."""
         self._polling: asyncio.Task[None] | None = None
 
     def restored(self, incarnation: int) -> None:
-        """Note that agents run again."""
+        """Start waiting for the first turn after a rollback."""
         if self._polling is not None:
             self._polling.cancel()
         self._polling = asyncio.create_task(self._poll(incarnation, self._participant.statistics()["turns"]))
 
     def resumed(self) -> None:
-        """Note that agents continue where the log ends."""
+        """Start waiting for the first turn after recovery from the turn log."""
         self.restored(0)
 
     async def _poll(self, incarnation: int, turns: int) -> None:
         loop = asyncio.get_running_loop()
-        calm = loop.time() + CALM_SECONDS
+        slow_down_at = loop.time() + CALM_SECONDS
         while self._participant.statistics()["turns"] == turns:  # noqa: ASYNC110 - a count, no event
-            await asyncio.sleep(RETURN_POLL_SECONDS if loop.time() < calm else CALM_POLL_SECONDS)
+            await asyncio.sleep(RETURN_POLL_SECONDS if loop.time() < slow_down_at else CALM_POLL_SECONDS)
         now = loop.time()
         if incarnation:
             self.first_turns[incarnation] = now
@@ -169,7 +169,7 @@ async def run(spec: Spec) -> int:
         tasks = (
             running,
             group.create_task(_watch(participant, meter, returns, stopped)),
-            # From the start, so that a process without coordinator ends, too, if its parent has ended.
+            # Read stdin from the start, so that the process exits with its parent even if it never joins a cluster.
             group.create_task(_serve(participant, commands, meter, returns, stopped)),
             group.create_task(_work(participant, spec.id, meter)),
         )
@@ -181,7 +181,7 @@ async def run(spec: Spec) -> int:
 
 
 async def _work(participant: Participant, name: str, meter: StallMeter) -> None:
-    """Say when the participant is a member. Only then start the stall meter, which takes a twentieth of a core."""
+    """Report when the participant is a member. Only then start the stall meter, which uses 5% of a core."""
     await participant.wait_member()
     _answer({"ready": name})
     await meter.run()
@@ -221,7 +221,9 @@ def main() -> int:
 
 def _leaves(group: BaseExceptionGroup[SnapshotError]) -> list[BaseException]:
     return [
-        leaf for each in group.exceptions for leaf in (_leaves(each) if isinstance(each, ExceptionGroup) else [each])
+        leaf
+        for error in group.exceptions
+        for leaf in (_leaves(error) if isinstance(error, ExceptionGroup) else [error])
     ]
 
 

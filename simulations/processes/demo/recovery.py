@@ -1,7 +1,7 @@
-"""Kills participants, starts them again, and measures the time until all participants work again.
+"""Kills and restarts participants, and measures the time until all of them are working again.
 
-The demo only starts the process again, as an init system does in production. The cluster does the rest by itself, and the demo watches
-it through the coordinators' API.
+The demo only restarts the process, as an init system would. The cluster recovers on its own, and the demo observes it
+through the coordinators' API.
 """
 
 from __future__ import annotations
@@ -31,23 +31,24 @@ class RecoverySeconds(msgspec.Struct, kw_only=True):
     detect: float = 0.0
     """Time until the leader knew that the cluster must be rolled back."""
     restart: float = 0.0
-    """Time from then until the killed participant was there again and could get its part."""
+    """Time from detection until the killed participant had restarted and could be restored."""
     load: float = 0.0
     """Time until every participant had its part of the epoch."""
     replay: float = 0.0
-    """Time until every participant had finished a new turn. If the killed one continued from its log: until it had."""
+    """Time until every participant (with a turn log: the killed one) had finished a new turn."""
     total: float = 0.0
 
     def words(self, *, alone: bool = False) -> str:
-        """The times in words. `alone`: the participant continued from its log, without a rollback."""
+        """Format the times. `alone` means that the participant resumed from its log, without a rollback."""
         if alone:
             return (
-                f"process there again after {self.restart:.2f} s, its state out of the log {self.load:.2f} s later, "
+                f"process restarted after {self.restart:.2f} s, state recovered from the log {self.load:.2f} s later, "
                 f"a new turn after {self.replay:.2f} s more: {self.total:.2f} s in all"
             )
         return (
-            f"detected after {self.detect:.2f} s, process there again {self.restart:.2f} s later, "
-            f"loaded in {self.load:.2f} s, new turns everywhere after {self.replay:.2f} s more: {self.total:.2f} s in all"
+            f"detected after {self.detect:.2f} s, process restarted {self.restart:.2f} s later, "
+            f"loaded in {self.load:.2f} s, new turns everywhere after {self.replay:.2f} s more: "
+            f"{self.total:.2f} s in all"
         )
 
 
@@ -72,9 +73,9 @@ async def recovery_of(cluster: LocalCluster) -> dict[str, Any]:
 
 async def incarnation_of(cluster: LocalCluster) -> int:
     """The present incarnation."""
-    while not (found := await recovery_of(cluster)):
+    while not (recovery := await recovery_of(cluster)):
         await cluster.work_for(POLL_SECONDS)
-    return int(found["incarnation"])
+    return int(recovery["incarnation"])
 
 
 async def kill_participant(
@@ -91,8 +92,8 @@ async def kill_participant(
     Args:
         cluster: The running cluster.
         spec: Configuration of the participant.
-        say: Called with sentences about what happens.
-        where: In words, what the participant was doing.
+        say: Called with progress messages.
+        where: Describes what the participant is doing when it is killed.
         before: The incarnation before the kill.
         module: Module that the new process runs.
 
@@ -146,10 +147,10 @@ async def _resumed(
     await cluster.start_participant(spec, module=module)
     after = await incarnation_of(cluster)
     if after != before:
-        raise ClusterFailed(f"{spec.id} was to go on from its log, and incarnation {after} has begun")
-    limit = loop.time() + RECOVERY_SECONDS
+        raise ClusterFailed(f"{spec.id} should have resumed from its log, but a rollback started incarnation {after}")
+    deadline = loop.time() + RECOVERY_SECONDS
     while "resumed" not in (times := (await cluster.ask(spec.id, {"do": "returns"}))["times"]):
-        if loop.time() > limit:
+        if loop.time() > deadline:
             raise ClusterFailed(f"no new turn at {spec.id}")
         await cluster.work_for(POLL_SECONDS)
     seconds = RecoverySeconds(
@@ -158,7 +159,7 @@ async def _resumed(
         replay=round(times["resumed"] - times["entered"], 3),
         total=round(times["resumed"] - killed, 3),
     )
-    say(f"  {spec.id} went on from its log of turns; the others went on meanwhile")
+    say(f"  {spec.id} resumed from its turn log; the others kept running")
     say(f"  {seconds.words(alone=True)}")
     return Recovery(participant=spec.id, incarnation=after, epoch=0, cause="killed", seconds=seconds)
 
@@ -167,34 +168,34 @@ async def _wait_rollback(
     cluster: LocalCluster, before: int, say: Callable[[str], None], *, killed: float
 ) -> dict[str, Any]:
     loop = asyncio.get_running_loop()
-    told = 0
+    reported = 0
     suspected = False
-    doing: dict[str, Any] = {}
+    recovery: dict[str, Any] = {}
     while loop.time() < killed + RECOVERY_SECONDS:
-        doing = await recovery_of(cluster) or doing
+        recovery = await recovery_of(cluster) or recovery
         after = loop.time() - killed
-        if doing.get("state") == "stopped":
+        if recovery.get("state") == "stopped":
             break
-        if not suspected and doing.get("state") not in {None, "running"}:
+        if not suspected and recovery.get("state") not in {None, "running"}:
             suspected = True
-            say(f"  after {after:.2f} s the coordinators know: {doing['why']}")
-        last = doing.get("last")
-        if last is not None and doing["incarnation"] > max(before, told):
-            told = int(doing["incarnation"])
-            say(f"  incarnation {told} begins from epoch {last['epoch']}: {last['cause']}")
-        if told > before and doing["state"] == "running" and last is not None and last["state"] == "done":
+            say(f"  after {after:.2f} s the coordinators know: {recovery['why']}")
+        last = recovery.get("last")
+        if last is not None and recovery["incarnation"] > max(before, reported):
+            reported = int(recovery["incarnation"])
+            say(f"  incarnation {reported} begins from epoch {last['epoch']}: {last['cause']}")
+        if reported > before and recovery["state"] == "running" and last is not None and last["state"] == "done":
             return dict(last)
         await cluster.work_for(POLL_SECONDS)
-    raise ClusterFailed(f"the cluster did not come back: recovery is {doing.get('state')}, {doing.get('why')}")
+    raise ClusterFailed(f"the cluster did not recover: recovery is {recovery.get('state')}, {recovery.get('why')}")
 
 
 async def _first_turns(cluster: LocalCluster, incarnation: int) -> float:
     """Instant at which every participant had finished a turn of this incarnation."""
     loop = asyncio.get_running_loop()
-    limit = loop.time() + RECOVERY_SECONDS
+    deadline = loop.time() + RECOVERY_SECONDS
     waiting = set(cluster.participants)
     last = 0.0
-    while loop.time() < limit:
+    while loop.time() < deadline:
         for name in sorted(waiting):
             answer = await cluster.ask(name, {"do": "returns"})
             first = answer["first_turns"].get(str(incarnation))
@@ -212,8 +213,8 @@ async def _first_turns(cluster: LocalCluster, incarnation: int) -> float:
 async def epoch_open(cluster: LocalCluster, seconds: float) -> int:
     """Wait for an open epoch and return it; 0 if there was none in that time."""
     loop = asyncio.get_running_loop()
-    limit = loop.time() + seconds
-    while loop.time() < limit:
+    deadline = loop.time() + seconds
+    while loop.time() < deadline:
         open_epochs = (await cluster.call("GET", "/v1/status"))["epochs"]["open"]
         if open_epochs:
             return int(open_epochs[0])

@@ -1,4 +1,4 @@
-"""``cleancut demo --keep``: a process that ends is started again, as an init system would do it."""
+"""``cleancut demo --keep``: restarts processes that exit, as an init system would."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ if TYPE_CHECKING:
 
 PAUSE_SECONDS: Final = 0.5
 PAUSE_SECONDS_MAX: Final = 8.0
-"""The pause doubles up to this while a process ends again and again."""
+"""The restart backoff doubles up to this limit while a process keeps exiting."""
 STEADY_SECONDS: Final = 20.0
-"""After a process has run this long, the pause is the shortest again."""
+"""The backoff is reset once a process has run this long."""
 
 
 async def keep_running(children: Iterable[Child], say: Callable[[str], None]) -> None:
-    """Start each of them again whenever it ends, until this is cancelled."""
+    """Restart each child whenever it exits, until cancelled."""
 
     def tell(line: str) -> None:
         with suppress(OSError):  # the output may be a file on the full disk
@@ -32,15 +32,15 @@ async def keep_running(children: Iterable[Child], say: Callable[[str], None]) ->
 
 async def _keep(child: Child, say: Callable[[str], None]) -> None:
     loop = asyncio.get_running_loop()
-    pause = PAUSE_SECONDS
+    backoff = PAUSE_SECONDS
     while True:
         began = loop.time()
         code = await child.wait()
         if loop.time() - began > STEADY_SECONDS:
-            pause = PAUSE_SECONDS
-        say(f"{child.name} ended with {code}, and starts again in {pause:g} s; its log is {child.log}")
-        await asyncio.sleep(pause)
-        pause = min(2 * pause, PAUSE_SECONDS_MAX)
+            backoff = PAUSE_SECONDS
+        say(f"{child.name} ended with {code}, and starts again in {backoff:g} s; its log is {child.log}")
+        await asyncio.sleep(backoff)
+        backoff = min(2 * backoff, PAUSE_SECONDS_MAX)
         try:
             await child.start_again()
         except OSError as error:

@@ -1,9 +1,9 @@
 """Runs a topology file (``.top``) with a script of sends, snapshots and ticks (``.events``).
 
-The formats are those of the COS418 assignment. A topology has the number of servers in its first line, then a line ``ID TOKENS`` for
-each server, then a line ``SRC DST`` for each one-way channel. A script has ``send SRC DST N``, ``snapshot ID`` and ``tick [N]``.
-Here each server is a real process, and a tick is real time. So the messages in flight at a cut differ from run to run, but every
-cut must hold exactly the file's tokens.
+The formats are those of the COS418 assignment. A topology has the number of servers in its first line, then a line
+``ID TOKENS`` per server, then a line ``SRC DST`` per one-way channel. A script has ``send SRC DST N``, ``snapshot ID``
+and ``tick [N]``. Here each server is a real process, and a tick is real time. The in-flight messages therefore differ
+between runs, but every cut must hold exactly the number of tokens in the topology file.
 """
 
 from __future__ import annotations
@@ -92,9 +92,7 @@ def read_topology(path: Path) -> Topology:
             raise ConfigError(str(path), f"line {line}: a server is ID TOKENS")
         name = _server(path, line, words[0])
         if name in servers:
-            raise ConfigError(
-                str(path), f"line {line}: server {name} stands there twice (upper and lower case are the same)"
-            )
+            raise ConfigError(str(path), f"line {line}: server {name} is listed twice (names are case-insensitive)")
         servers[name] = _count(path, line, words[1])
     channels: list[tuple[str, str]] = []
     for line, words in lines[1 + count :]:
@@ -142,8 +140,8 @@ async def run(
 ) -> list[summary.EpochSums]:
     """Start a process for each server, carry out the script, and verify every cut.
 
-    The script continues as soon as a snapshot has begun. So later sends race with its markers, and snapshots may overlap, as in the
-    original. There one server begins a snapshot; here all members are told to.
+    The script continues as soon as a snapshot has started, so later sends race with its markers and snapshots may
+    overlap, as in the assignment. There, one server initiates a snapshot; here the coordinator instructs all members.
 
     Returns:
         One entry for each snapshot of the script, in order.
@@ -155,7 +153,7 @@ async def run(
         Spec(
             id=name,
             cluster=cluster.name,
-            coordinators=tuple(each.http for each in cluster.coordinators),
+            coordinators=tuple(coordinator.http for coordinator in cluster.coordinators),
             transport=transport,
             store=cluster.store,
             secret_file=cluster.secret_file,
@@ -191,15 +189,15 @@ async def run(
     keys = cluster.keys
     expected = sum(topology.servers.values())
     sums = [summary.sum_tokens(store, number, keys, expected=expected) for number in numbers]
-    for each in sums:
-        say(f"  epoch {each.epoch}: {each.total} of {each.expected} tokens, {each.on_the_way} of them in messages")
+    for cut in sums:
+        say(f"  epoch {cut.epoch}: {cut.total} of {cut.expected} tokens, {cut.on_the_way} of them in messages")
     for send in uncovered_sends(topology, script):
         say(f"  {send.source} cannot send {send.number} to {send.target}: it does not get enough tokens")
     return sums
 
 
 def uncovered_sends(topology: Topology, script: Iterable[Command]) -> list[Command]:
-    """Sends that wait for ever. A send waits for its tokens, so a later line may still bring them."""
+    """Return the sends that never get enough tokens. A send waits, so a later line may still supply them."""
     tokens = dict(topology.servers)
     waiting = [command for command in script if command.verb == "send"]
     while True:
@@ -216,7 +214,7 @@ def uncovered_sends(topology: Topology, script: Iterable[Command]) -> list[Comma
 
 
 async def _start(cluster: LocalCluster, server: str) -> int:
-    """Start an epoch. Try again while some servers have not accepted the topology with the last one yet."""
+    """Start an epoch, retrying while the cluster is not ready for one."""
     async with asyncio.timeout(START_SECONDS):
         while True:
             try:

@@ -1,7 +1,7 @@
 """Measures how long the event loop was blocked, with a ticker that does nothing else.
 
-A gap is the time by which the ticker woke too late. Gaps around cuts and other gaps are kept apart. On a busy machine the
-operating system causes gaps, too; the gaps outside of cuts show how long those are.
+A gap is how late the ticker woke. Gaps around cuts are tracked separately from the others, which show how much delay
+the operating system causes on a busy machine.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class StallMeter:
                 self._outside = sorted(self._outside)[-200:]
 
     def note(self, event: object) -> None:
-        """Note an event of the participant. The end of an epoch ends the time around its cut."""
+        """On an epoch commit, attribute the gaps of the last `CUT_SECONDS` to its cut."""
         if type(event).__name__ != "EpochCommitted":
             return
         since = asyncio.get_running_loop().time() - CUT_SECONDS

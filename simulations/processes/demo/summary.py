@@ -125,4 +125,4 @@ def sum_tokens(store: ObjectStore, epoch: int, keys: ClusterKeys, *, expected: i
 
 def first_wrong(sums: Iterable[EpochSums]) -> EpochSums | None:
     """The first epoch with an error."""
-    return next((each for each in sums if not each.right), None)
+    return next((cut for cut in sums if not cut.right), None)

@@ -1,12 +1,12 @@
 """Aligned checkpoints: a channel is blocked from its marker on, until the markers of all channels are in.
 
-A marker waits behind the messages of its channel. So at the cut these channels are empty, and only the state is stored.
-In a cycle everybody would wait for ever. So a channel that closes a cycle is not waited for: it is recorded from the cut
-to its marker.
+A marker queues behind the messages of its channel, so these channels are empty at the cut, and only the state is
+stored. Alignment would deadlock in a cycle. A channel that closes a cycle is therefore not awaited; its messages are
+recorded from the cut until its marker arrives.
 
 Source: Carbone, Fóra, Ewen, Haridi and Tzoumas 2015 (arXiv 1506.08603), asynchronous barrier snapshotting.
-Differences: any participant may have outside input, which is never blocked. Buffers have no limit, so a blocked channel
-does not slow down its sender.
+Differences: any participant may have external input, which is never blocked. Buffers are unbounded, so a blocked
+channel does not slow down its sender.
 """
 
 from __future__ import annotations
@@ -37,17 +37,17 @@ from simulations.components.strategies.machines.coordinated import Coordinated
 
 @lru_cache(maxsize=1)
 def _finishing_order(topology: Topology) -> dict[int, int]:
-    """When a depth-first search is done with each participant. A channel to a later one closes a cycle."""
+    """Return each participant's depth-first postorder position. A channel to a later position closes a cycle."""
     import networkx as nx
 
     graph: nx.DiGraph[int] = nx.DiGraph()
     graph.add_nodes_from(range(len(topology.targets)))
     graph.add_edges_from((source, target) for source, targets in enumerate(topology.targets) for target in targets)
-    return {who: place for place, who in enumerate(nx.dfs_postorder_nodes(graph))}
+    return {who: position for position, who in enumerate(nx.dfs_postorder_nodes(graph))}
 
 
 class Aligned(Coordinated):
-    """The rules above."""
+    """One participant's state machine for aligned checkpoints."""
 
     def __init__(self, me: int, topology: Topology, start: Checkpoint) -> None:
         super().__init__(me, topology, start)

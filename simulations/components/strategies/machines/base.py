@@ -1,4 +1,7 @@
-"""What all strategies share: messages, states, events and effects. Participants are numbered from 0."""
+"""Types shared by all checkpointing strategies: messages, states, events and effects.
+
+Participants are numbered from 0. A *job* is an external input that travels between participants, one turn per hop.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ from typing import Any, ClassVar, Final, NamedTuple, TypeAlias
 from protocol.plain import Plain
 
 OUTSIDE: Final = -1
-"""Source of a job's first message. Outside input is durable, and comes again after a rollback."""
+"""The source of a job's first message. External input is durable, and is redelivered after a rollback."""
 
 
 class Message(Plain, frozen=True, array_like=True):
@@ -18,11 +21,11 @@ class Message(Plain, frozen=True, array_like=True):
     source: int
     target: int
     number: int
-    """Its place on its channel, from 1."""
+    """Sequence number on its channel, from 1."""
     job: int
     hop: int
     value: int = 0
-    """The sender's digest. So a message that is sent again after a rollback may be another one."""
+    """The sender's state digest, so a message resent after a rollback may differ from the original."""
     piggyback: Any = None
 
 
@@ -74,7 +77,7 @@ class Topology(NamedTuple):
 
 
 class Due(Plain, frozen=True):
-    """The participant's timer has fired, or the coordinator has ordered an epoch."""
+    """The participant's checkpoint timer has fired, or the coordinator has requested an epoch."""
 
     epoch: int = 0
 
@@ -92,7 +95,7 @@ class Delivering(Plain, frozen=True):
 
 
 class Handled(Plain, frozen=True):
-    """A turn has changed the state. What it sends leaves when the machine says so."""
+    """A turn has changed the state. Its outgoing message is held until the machine emits `Send`."""
 
     message: Message
     sends: Message | None
@@ -117,7 +120,7 @@ class Send(Plain, frozen=True):
 
 
 class Cut(Plain, frozen=True):
-    """Note the state now. A turn that is running has not happened."""
+    """Capture the state now, excluding any turn in progress."""
 
     forced: bool = False
 
@@ -158,42 +161,42 @@ class Remains(NamedTuple):
     checkpoints: Sequence[Checkpoint]
     log: Sequence[Handled]
     memory: Checkpoint | None
-    """Its present state. None: it is the one that failed."""
+    """Its in-memory state, or None for the failed participant."""
 
 
 class Restore(NamedTuple):
-    """Where one participant goes on."""
+    """The point from which one participant resumes."""
 
     checkpoint: Checkpoint
     state: State
-    """That of the checkpoint, or a later one out of the log."""
+    """The checkpoint's state, or a later one replayed from the log."""
 
 
 class Plan(NamedTuple):
-    """A recovery."""
+    """A recovery plan."""
 
     line: dict[int, Restore]
-    """Those who go back. Their channels are emptied, in both directions."""
+    """The recovery line, for the participants that roll back. Their channels are cleared in both directions."""
     messages: list[Message]
-    """What these channels get instead, in order."""
+    """Messages to redeliver on the cleared channels, in order."""
 
 
 class Machine(ABC):
-    """One participant's part in a strategy. A participant that goes back gets a new one."""
+    """One participant's state machine for a strategy. It is recreated when the participant rolls back."""
 
     coordinated: ClassVar[bool] = False
-    """A coordinator orders checkpoints, and all go back to one epoch."""
+    """Whether a coordinator triggers checkpoints, and all participants roll back to the same epoch."""
     logs: ClassVar[bool] = False
-    """Turns are durable by themselves, and the others work on during a recovery."""
+    """Whether turns are logged, so that other participants keep working during a recovery."""
     all_useful: ClassVar[bool] = False
-    """It promises that every checkpoint is part of some consistent line."""
+    """Whether every checkpoint is guaranteed to belong to some consistent recovery line."""
 
     def __init__(self, me: int, topology: Topology, start: Checkpoint) -> None:
         self.me = me
         self.sources = topology.sources[me]
         self.targets = topology.targets[me]
         self.number = start.number
-        """Of the newest checkpoint."""
+        """The number of the newest checkpoint."""
 
     @abstractmethod
     def step(self, event: Event, now: float) -> Effects:
@@ -210,5 +213,5 @@ class Machine(ABC):
 
 
 def send(message: Message | None) -> Effects:
-    """Let a turn's message leave, if there is one."""
+    """Return the effect that sends a turn's message, if it has one."""
     return () if message is None else (Send(message),)

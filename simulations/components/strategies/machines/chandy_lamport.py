@@ -1,6 +1,6 @@
-"""Chandy and Lamport's cut. The product's `SnapshotMachine` makes every decision; this translates its events and effects.
+"""Chandy-Lamport snapshots. The real `SnapshotMachine` makes every decision; this adapts its events and effects.
 
-As in the product, a marker counts when it arrives, and messages that wait for their turn are part of the local state.
+As in production, a marker takes effect on arrival, and messages waiting in the mailbox are part of the local state.
 
 Source: see `protocol.snapshot.chandy_lamport`.
 Differences from the product: epochs do not overlap, and an epoch counts when all parts are stored, without a ledger.
@@ -87,11 +87,11 @@ class ChandyLamport(Coordinated):
                     self._recorded = list(self._mailbox.values())
                     effects.append(Cut())
                 case product.SendMarkers():
-                    effects += (Send(Marker(self.me, int(each.target), effect.epoch)) for each in effect.channels)
+                    effects += (Send(Marker(self.me, int(channel.target), effect.epoch)) for channel in effect.channels)
                 case product.ChannelClosed():
                     self._recorded += map(_DECODER.decode, effect.items)
                 case product.LocalPartComplete():
                     effects.append(Store(effect.epoch, tuple(self._recorded)))
                 case _:
-                    raise AssertionError(f"nothing gives up an epoch here: {effect}")
+                    raise AssertionError(f"unexpected effect, since epochs never abort in this simulation: {effect}")
         return tuple(effects)

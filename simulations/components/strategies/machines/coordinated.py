@@ -1,4 +1,4 @@
-"""The recovery of strategies with epochs."""
+"""Recovery shared by the coordinated checkpointing strategies (Chandy-Lamport and aligned)."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from simulations.components.strategies.machines.base import (
 
 
 class Coordinated(Machine):
-    """Checkpoints have the number of their epoch, and hold the messages that were on their way to them."""
+    """A strategy whose checkpoints are numbered by epoch and include the inbound in-flight messages."""
 
     coordinated = True
 
     @classmethod
     def recover(cls, remains: Sequence[Remains]) -> Plan:
-        """All go back to the newest epoch that all have stored."""
-        stored = [{each.number: each for each in own.checkpoints} for own in remains]
-        epoch = max(number for number in stored[0] if all(number in own for own in stored))
-        line = {who: Restore(own[epoch], own[epoch].state) for who, own in enumerate(stored)}
-        return Plan(line, [message for own in stored for message in own[epoch].messages])
+        """Roll all participants back to the newest epoch that all of them have stored."""
+        stored = [{checkpoint.number: checkpoint for checkpoint in node.checkpoints} for node in remains]
+        epoch = max(number for number in stored[0] if all(number in by_epoch for by_epoch in stored))
+        line = {who: Restore(by_epoch[epoch], by_epoch[epoch].state) for who, by_epoch in enumerate(stored)}
+        return Plan(line, [message for by_epoch in stored for message in by_epoch[epoch].messages])

@@ -1,9 +1,11 @@
-"""Communication-induced checkpoints: own timers, and forced checkpoints that keep every checkpoint useful.
+"""Communication-induced checkpointing: local timers, plus forced checkpoints that keep every checkpoint useful.
 
-Sources: BCS is the rule of Briatico, Ciuffoletti and Simoncini. HMNR is that of Hélary, Mostefaoui, Netzer and Raynal, also
-called "fully informed" (arXiv 1702.06167). Its conditions are those that the testbed of CheckMate uses.
-Differences: recovery searches the newest line, as `Uncoordinated` does. That is never older than the line of equal indexes.
-A forced checkpoint is cut before the message is handled, but written in the background.
+A checkpoint is useful if it belongs to some consistent recovery line.
+
+Sources: BCS is the rule of Briatico, Ciuffoletti and Simoncini. HMNR is that of Hélary, Mostefaoui, Netzer and Raynal,
+also called "fully informed" (arXiv 1702.06167). Its conditions are those used by CheckMate's testbed.
+Differences: recovery searches for the newest line, like `Uncoordinated`; it is never older than the line of equal
+indexes. A forced checkpoint is captured before the message is handled, but written in the background.
 """
 
 from __future__ import annotations
@@ -55,11 +57,11 @@ class Knowledge(NamedTuple):
 
     clock: int
     checkpoints: tuple[int, ...]
-    """How many each participant is known to have taken."""
+    """How many checkpoints each participant is known to have taken."""
     taken: int
-    """Those from whose last known checkpoint a chain of messages leads here through another checkpoint."""
+    """Participants from whose last known checkpoint a causal path leads here through another checkpoint."""
     greater: int
-    """Those whose clock is behind this one, as far as is known."""
+    """Participants whose clock is behind this one, as far as is known."""
 
 
 class Hmnr(Uncoordinated):
@@ -78,9 +80,11 @@ class Hmnr(Uncoordinated):
     def step(self, event: Event, now: float) -> Effects:
         match event:
             case Delivering(message) if message.source != OUTSIDE:
-                told = message.piggyback
-                effects = self._take(forced=True) if self._lowers_clock(told) or self._closes_cycle(told) else ()
-                self._learn(told)
+                piggyback = message.piggyback
+                effects = (
+                    self._take(forced=True) if self._lowers_clock(piggyback) or self._closes_cycle(piggyback) else ()
+                )
+                self._learn(piggyback)
                 return effects
             case Handled(_, sends) if sends is not None:
                 self._sent_to |= 1 << sends.target
@@ -90,13 +94,15 @@ class Hmnr(Uncoordinated):
             case _:
                 return ()
 
-    def _lowers_clock(self, told: Knowledge) -> bool:
+    def _lowers_clock(self, piggyback: Knowledge) -> bool:
         """Whether this message and one that was sent in this interval form a path to a lower clock."""
-        return told.clock > self._known.clock and bool(self._sent_to & told.greater)
+        return piggyback.clock > self._known.clock and bool(self._sent_to & piggyback.greater)
 
-    def _closes_cycle(self, told: Knowledge) -> bool:
+    def _closes_cycle(self, piggyback: Knowledge) -> bool:
         """Whether a chain of messages left in this interval, passed a checkpoint, and now comes back."""
-        return told.checkpoints[self.me] == self._known.checkpoints[self.me] and bool(told.taken >> self.me & 1)
+        return piggyback.checkpoints[self.me] == self._known.checkpoints[self.me] and bool(
+            piggyback.taken >> self.me & 1
+        )
 
     def _take(self, *, forced: bool) -> Effects:
         self._sent_to = 0
@@ -107,16 +113,16 @@ class Hmnr(Uncoordinated):
         counts = tuple(count + (who == self.me) for who, count in enumerate(known.checkpoints))
         return Knowledge(known.clock + 1, counts, self._others, self._others)
 
-    def _learn(self, told: Knowledge) -> None:
+    def _learn(self, piggyback: Knowledge) -> None:
         clock, counts, taken, greater = self._known
-        if told.clock > clock:
-            clock, greater = told.clock, told.greater
-        elif told.clock == clock:
-            greater &= told.greater
-        for who, (mine, theirs) in enumerate(zip(counts, told.checkpoints, strict=True)):
+        if piggyback.clock > clock:
+            clock, greater = piggyback.clock, piggyback.greater
+        elif piggyback.clock == clock:
+            greater &= piggyback.greater
+        for who, (mine, theirs) in enumerate(zip(counts, piggyback.checkpoints, strict=True)):
             if theirs > mine:
                 taken &= ~(1 << who)
             if theirs >= mine:
-                taken |= told.taken & 1 << who
-        counts = tuple(map(max, counts, told.checkpoints))
+                taken |= piggyback.taken & 1 << who
+        counts = tuple(map(max, counts, piggyback.checkpoints))
         self._known = Knowledge(clock, counts, taken & self._others, greater & self._others)

@@ -1,10 +1,10 @@
-"""Log-based recovery: own timers, and a pessimistic log. A turn's message leaves only when the turn is durable.
+"""Log-based recovery: local checkpoint timers and a pessimistic log. A turn's message is sent only once it is durable.
 
-So nobody depends on a turn that can be lost, and only the failed participant goes back.
+No participant can depend on a turn that may be lost, so only the failed participant rolls back.
 
 Source: pessimistic logging, in the terms of Elnozahy, Alvisi, Wang and Johnson 2002.
-Differences: as with ``durability="turn"``, the log holds what a turn did, so replay runs no handler. Unlike there, the log
-is never shortened or lost, and messages are sent again out of it, without acknowledgements.
+Differences: as with ``durability="turn"``, the log holds each turn's results, so replay runs no handler. Unlike in
+production, the log is never truncated or lost, and messages are resent from it without acknowledgements.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from simulations.components.strategies.machines.base import (
 
 
 class Logged(Machine):
-    """The rules above."""
+    """One participant's state machine for pessimistic logging."""
 
     logs = True
 
@@ -48,18 +48,18 @@ class Logged(Machine):
     @classmethod
     def recover(cls, remains: Sequence[Remains]) -> Plan:
         """The failed participant loads a checkpoint, and replays its log from there."""
-        failed = next(who for who, own in enumerate(remains) if own.memory is None)
+        failed = next(who for who, node in enumerate(remains) if node.memory is None)
         checkpoints, log, _ = remains[failed]
         # A checkpoint that is ahead of the log lacks the messages of its last turns.
-        base = next(each for each in reversed(checkpoints) if each.state.turns <= len(log))
+        base = next(checkpoint for checkpoint in reversed(checkpoints) if checkpoint.state.turns <= len(log))
         state = base.state
         for turn in log[state.turns :]:
             state = state.after(turn.message, None if turn.sends is None else turn.sends.target)
-        handled = [(own.memory.state if own.memory else state).handled for own in remains]
-        sent = (turn.sends for own in remains for turn in own.log if turn.sends is not None)
-        again = [
-            each
-            for each in sent
-            if failed in (each.source, each.target) and each.number > handled[each.target][each.source]
+        handled = [(node.memory.state if node.memory else state).handled for node in remains]
+        sent = (turn.sends for node in remains for turn in node.log if turn.sends is not None)
+        resend = [
+            message
+            for message in sent
+            if failed in (message.source, message.target) and message.number > handled[message.target][message.source]
         ]
-        return Plan({failed: Restore(base, state)}, again)
+        return Plan({failed: Restore(base, state)}, resend)

@@ -3,8 +3,8 @@
 A checkpoint holds the messages that were sent since the one before. Those that cross the line are delivered again.
 
 Source: Wang's rollback-dependency graph; the family is described by Elnozahy, Alvisi, Wang and Johnson 2002.
-Differences: messages carry no number of an interval. Channels keep their order, so the counters in the checkpoints tell
-in which interval a message was sent. No checkpoint is ever removed.
+Differences: messages carry no interval number. Channels are FIFO, so the counters in the checkpoints determine the
+interval in which a message was sent. No checkpoint is ever removed.
 """
 
 from __future__ import annotations
@@ -36,22 +36,22 @@ from simulations.components.strategies.machines.base import (
 def recovery_line(states: Sequence[Sequence[State]]) -> list[int]:
     """The newest consistent line, as an index into each participant's states.
 
-    Node ``(p, i)`` is the work of `p` between its states ``i - 1`` and `i`. An edge says: if this is undone, that is too.
-    The work behind a participant's last state is lost. For a survivor, whose last state is the present, there is none.
+    Node ``(p, i)`` is the work of `p` between its states ``i - 1`` and `i`. An edge from A to B means that undoing A
+    also undoes B. Work after a participant's last state is lost; a survivor has none, since its last state is current.
     """
     import networkx as nx
 
     graph: nx.DiGraph[tuple[int, int]] = nx.DiGraph()
     failure = (OUTSIDE, 0)
-    for who, own in enumerate(states):
-        graph.add_edge(failure, (who, len(own)))
-        for index, (before, after) in enumerate(pairwise(own), 1):
+    for who, history in enumerate(states):
+        graph.add_edge(failure, (who, len(history)))
+        for index, (before, after) in enumerate(pairwise(history), 1):
             graph.add_edge((who, index), (who, index + 1))
             for source, theirs in enumerate(states):
                 # The last message is enough: whoever undoes an earlier one undoes it, too.
                 if after.handled[source] > before.handled[source]:
                     graph.add_edge((source, _sent_in(theirs, who, after.handled[source])), (who, index))
-    line = [len(own) for own in states]
+    line = [len(history) for history in states]
     for who, index in nx.descendants(graph, failure):
         line[who] = min(line[who], index - 1)
     return line
@@ -62,7 +62,7 @@ def _sent_in(states: Sequence[State], target: int, number: int) -> int:
 
 
 class Uncoordinated(Machine):
-    """The rules above."""
+    """One participant's state machine for uncoordinated checkpoints."""
 
     def __init__(self, me: int, topology: Topology, start: Checkpoint) -> None:
         super().__init__(me, topology, start)
@@ -92,21 +92,23 @@ class Uncoordinated(Machine):
 
     @classmethod
     def recover(cls, remains: Sequence[Remains]) -> Plan:
-        """Go back to the newest consistent line. A survivor that depends on nothing undone stays where it is."""
-        points = [[*own.checkpoints, own.memory] if own.memory else own.checkpoints for own in remains]
-        found = cls._search([[each.state for each in own] for own in points])
-        kept = [own[: index + 1] for own, index in zip(points, found, strict=True)]
+        """Roll back to the newest consistent line. A survivor that depends on no undone work keeps its state."""
+        points = [[*node.checkpoints, node.memory] if node.memory else node.checkpoints for node in remains]
+        indexes = cls._search([[checkpoint.state for checkpoint in history] for history in points])
+        kept = [history[: index + 1] for history, index in zip(points, indexes, strict=True)]
         line = {
-            who: Restore(own[-1], own[-1].state) for who, own in enumerate(kept) if own[-1] is not remains[who].memory
+            who: Restore(history[-1], history[-1].state)
+            for who, history in enumerate(kept)
+            if history[-1] is not remains[who].memory
         }
         crossing = [
             message
-            for own in kept
-            for checkpoint in own
+            for history in kept
+            for checkpoint in history
             for message in checkpoint.messages
             if message.number > kept[message.target][-1].state.handled[message.source]
         ]
-        return Plan(line, [each for each in crossing if each.source in line or each.target in line])
+        return Plan(line, [message for message in crossing if message.source in line or message.target in line])
 
     @staticmethod
     def _search(states: Sequence[Sequence[State]]) -> list[int]:

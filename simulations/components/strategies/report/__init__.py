@@ -1,1 +1,1 @@
-"""What people get of a comparison: a table, advice, a plot and a page."""
+"""Reports of a strategy comparison: tables, advice, a plot and an HTML page."""

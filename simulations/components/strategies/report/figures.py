@@ -1,4 +1,4 @@
-"""The figures of a comparison. The table, the plot and the JSON document all come from this one list."""
+"""The metrics reported by a strategy comparison. The tables, the plot and the JSON document all use this list."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def duration(seconds: float) -> str:
 
 
 def amount(count: float) -> str:
-    """Bytes."""
+    """Format a byte count."""
     return size(round(count))
 
 
@@ -33,18 +33,18 @@ def _percent(share: float) -> str:
     return f"{share * 100:.0f} %"
 
 
-def _hourly(of: Measures, total: float) -> float:
-    return total * HOUR / of.overhead.seconds
+def _hourly(measures: Measures, total: float) -> float:
+    return total * HOUR / measures.overhead.seconds
 
 
-def time_lost(of: Measures, setup: Setup) -> float:
+def time_lost(measures: Measures, setup: Setup) -> float:
     """Seconds of an hour that the average participant loses to pauses, recoveries and undone turns."""
-    by_failures = of.losses.seconds / of.losses.failures * HOUR / setup.mtbf
-    return (_hourly(of, of.overhead.pause) + by_failures) / len(setup.traffic.members)
+    by_failures = measures.losses.seconds / measures.losses.failures * HOUR / setup.mtbf
+    return (_hourly(measures, measures.overhead.pause) + by_failures) / len(setup.traffic.members)
 
 
 class Figure(NamedTuple):
-    """One figure. Less is better in all of them."""
+    """One metric, with functions to compute and format it. Lower is always better."""
 
     key: str
     label: str
@@ -52,7 +52,7 @@ class Figure(NamedTuple):
     value: Callable[[Measures, Setup], float | None]
 
     def text(self, measures: Measures, setup: Setup) -> str:
-        """The value for people."""
+        """Return the formatted value."""
         value = self.value(measures, setup)
         return "-" if value is None else self.words(value)
 
@@ -91,8 +91,8 @@ GROUPS: Final = {
         Figure("time_lost_seconds_per_hour", "time lost/h", duration, time_lost),
     ),
 }
-FIGURES: Final = {each.key: each for group in GROUPS.values() for each in group}
+FIGURES: Final = {figure.key: figure for group in GROUPS.values() for figure in group}
 LEGEND: Final = (
-    "Values of a failure, a job and a checkpoint are medians unless marked. Pause and time lost are for one participant. "
-    "Time lost adds up pauses, standing still for recoveries, and undone turns."
+    "Values per failure, job and checkpoint are medians unless marked. Pause and time lost are per participant. "
+    "Time lost is the sum of pauses, recovery downtime and undone turns."
 )

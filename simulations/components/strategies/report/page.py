@@ -1,4 +1,4 @@
-"""A comparison as one HTML file. It has no script and loads nothing."""
+"""Renders a strategy comparison as a self-contained HTML file, without scripts."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ tr>:first-child{text-align:left;padding-left:0}
 
 
 def page(comparison: Comparison, notes: Sequence[str]) -> str:
-    """The report."""
+    """Return the HTML report."""
     parts = [_HEAD, f"<p>{'<br>'.join(map(escape, heading(comparison)))}</p>", "<h2>Advice</h2>"]
     parts += [_each("p", advice(comparison)), "<h2>Figures</h2>", f"<ul>{_each('li', [LEGEND, *notes])}</ul>"]
     parts += [f"<div>{plot(comparison, headed=False)}</div>", "<h2>Tables</h2>"]

@@ -16,14 +16,17 @@ _COLUMN: Final = 170
 _BAR: Final = 95
 _ROW: Final = 20
 _OUTLIER: Final = 8
-"""A bar that is so many times the next one is cut off, so that the others can still be compared."""
+"""A bar over this multiple of the second longest is truncated, so that the others can still be compared."""
 
 
 def svg(width: int, height: int, title: str, parts: Iterable[str]) -> str:
     """A whole picture, in the simulator's colours."""
     return "\n".join(
         [
-            f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" viewBox="0 0 {width} {height}" role="img" font-family="system-ui,sans-serif" font-size="13">',
+            (
+                f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" '
+                f'viewBox="0 0 {width} {height}" role="img" font-family="system-ui,sans-serif" font-size="13">'
+            ),
             f'<title>{escape(title)}</title>{STYLE}<rect class="page" width="{width}" height="{height}"/>',
             *parts,
             "</svg>\n",
@@ -31,13 +34,13 @@ def svg(width: int, height: int, title: str, parts: Iterable[str]) -> str:
     )
 
 
-def text(x: float, y: float, words: str, role: str = "") -> str:
+def text(x: float, y: float, content: str, role: str = "") -> str:
     """A line of text."""
-    return f'<text class="{role}" x="{x:.0f}" y="{y:.0f}">{escape(words)}</text>'
+    return f'<text class="{role}" x="{x:.0f}" y="{y:.0f}">{escape(content)}</text>'
 
 
 def plot(comparison: Comparison, *, headed: bool = True) -> str:
-    """The picture. A page that says itself what was compared needs no heading in it."""
+    """Return the SVG. Pass ``headed=False`` if the surrounding page already describes the setup."""
     lines = [*(heading(comparison) if headed else ()), "Shorter is better. An orange bar with a point is cut off."]
     parts = [text(16, 24 + _ROW * row, line, "soft") for row, line in enumerate(lines)]
     y = 44 + _ROW * len(lines)
@@ -51,15 +54,15 @@ def plot(comparison: Comparison, *, headed: bool = True) -> str:
 
 
 def _chart(comparison: Comparison, figure: Figure, x: int, y: int) -> Iterator[str]:
-    values = [figure.value(of, comparison.setup) or 0 for of in comparison.measures.values()]
+    values = [figure.value(measures, comparison.setup) or 0 for measures in comparison.measures.values()]
     *_, second, largest = sorted(values)
     full = 2 * second if largest > _OUTLIER * second > 0 else largest or 1
     yield text(x, y, figure.label, "name")
     yield f'<path class="axis" d="M{x} {y + 6}v{_ROW * len(values)}"/>'
-    for row, (value, of) in enumerate(zip(values, comparison.measures.values(), strict=True), 1):
+    for row, (value, measures) in enumerate(zip(values, comparison.measures.values(), strict=True), 1):
         top, width = y + _ROW * row - 11, _BAR * min(1, value / full)
         if value > full:
             yield f'<path class="h-flight" d="M{x} {top}h{_BAR - 8}l8 7l-8 7H{x}z"/>'
         else:
             yield f'<rect class="h-marker" x="{x}" y="{top}" width="{width:.1f}" height="14"/>'
-        yield text(x + width + 5, top + 11, figure.text(of, comparison.setup), "small")
+        yield text(x + width + 5, top + 11, figure.text(measures, comparison.setup), "small")

@@ -1,4 +1,4 @@
-"""A comparison in words, in tables, and as a document."""
+"""Summarizes a comparison of checkpointing strategies as text, tables and JSON."""
 
 from __future__ import annotations
 
@@ -17,22 +17,25 @@ def _failures(comparison: Comparison) -> int:
     return next(iter(comparison.measures.values())).losses.failures
 
 
-def _range(values: Iterable[float], words: Callable[[float], str]) -> str:
+def _range(values: Iterable[float], format_value: Callable[[float], str]) -> str:
     ordered = sorted(values)
-    return " to ".join(dict.fromkeys((words(ordered[0]), words(ordered[-1]))))
+    return " to ".join(dict.fromkeys((format_value(ordered[0]), format_value(ordered[-1]))))
 
 
 def heading(comparison: Comparison) -> list[str]:
     """What was compared."""
     setup = comparison.setup
     traffic, members = setup.traffic, setup.traffic.members
-    turn = _range((each.turn_seconds for each in members), duration)
-    state = _range((each.state_bytes for each in members), amount)
-    change = _range((each.change_bytes for each in members), amount)
+    turn = _range((member.turn_seconds for member in members), duration)
+    state = _range((member.state_bytes for member in members), amount)
+    change = _range((member.change_bytes for member in members), amount)
     return [
         f"{traffic.name}: {len(members)} participants, {number(traffic.rate)} turns a second, {turn} a turn",
         f"states of {state}, a turn changes {change}, messages of {amount(traffic.message_bytes)}",
-        f"checkpoints every {duration(setup.interval)}, failures every {duration(setup.mtbf)}; {_failures(comparison)} failures in {plural(comparison.seeds, 'seed')}",
+        (
+            f"checkpoints every {duration(setup.interval)}, failures every {duration(setup.mtbf)}; "
+            f"{_failures(comparison)} failures in {plural(comparison.seeds, 'seed')}"
+        ),
     ]
 
 
@@ -40,32 +43,36 @@ def tables(comparison: Comparison) -> Iterator[list[list[str]]]:
     """A table for each group of figures, with its headings in the first row."""
     for title, figures in GROUPS.items():
         rows = [
-            [name, *(each.text(of, comparison.setup) for each in figures)] for name, of in comparison.measures.items()
+            [name, *(figure.text(measures, comparison.setup) for figure in figures)]
+            for name, measures in comparison.measures.items()
         ]
-        yield [[title, *(each.label for each in figures)], *rows]
+        yield [[title, *(figure.label for figure in figures)], *rows]
 
 
 def advice(comparison: Comparison) -> list[str]:
-    """Two sentences: which strategy loses the least time, and which of the product's two does."""
+    """Return two sentences: which strategy loses the least time, and which of Cleancut's durability modes does."""
     setup, measures = comparison.setup, comparison.measures
-    lost = {name: time_lost(of, setup) for name, of in measures.items()}
+    lost = {name: time_lost(result, setup) for name, result in measures.items()}
     best, second, *_, worst = ranked = sorted(lost, key=lost.__getitem__)
     if lost[best] >= HOUR:
         return [
-            f"No strategy keeps up: even {best} needs {duration(lost[best])} for the checkpoints and failures of one hour.",
+            (
+                f"No strategy keeps up: even {best} needs {duration(lost[best])} "
+                "for the checkpoints and failures of one hour."
+            ),
             "Try a smaller --state or --change, or a longer --interval or --mtbf.",
         ]
-    take, other = (name for name in ranked if name in _DURABILITY)
+    better, other = (name for name in ranked if name in _DURABILITY)
 
     def both(key: str) -> str:
-        return " against ".join(FIGURES[key].text(measures[name], setup) for name in (take, other))
+        return " against ".join(FIGURES[key].text(measures[name], setup) for name in (better, other))
 
     overall = (
         f"Here {best} loses the least time: {duration(lost[best])} an hour for each participant, "
         f"against {duration(lost[second])} with {second} and {duration(lost[worst])} with {worst}."
     )
     product = (
-        f'In Cleancut, durability="{_DURABILITY[take]}" ({take}) loses less time than "{_DURABILITY[other]}", '
+        f'In Cleancut, durability="{_DURABILITY[better]}" ({better}) loses less time than "{_DURABILITY[other]}", '
         f"{both('time_lost_seconds_per_hour')} an hour: a failure undoes {both('lost_turns_median')} turns, "
         f"it writes {both('written_bytes_per_hour')} an hour, and a slow job (p99) takes {both('latency_seconds_p99')}."
     )
@@ -73,7 +80,7 @@ def advice(comparison: Comparison) -> list[str]:
 
 
 def caveats(comparison: Comparison) -> Iterator[str]:
-    """Where these numbers say less than they seem to."""
+    """Yield warnings about the limits of these results."""
     setup = comparison.setup
     if _failures(comparison) < 100:
         yield "With fewer than 100 failures their p99 is the worst one. --seeds 0..99 gives 400."
@@ -84,8 +91,8 @@ def caveats(comparison: Comparison) -> Iterator[str]:
         )
         slow = [
             name
-            for name, of in comparison.measures.items()
-            if (of.losses.recovery.quantile(0.5) or 0) > setup.simulated_mtbf
+            for name, measures in comparison.measures.items()
+            if (measures.losses.recovery.quantile(0.5) or 0) > setup.simulated_mtbf
         ]
         if slow:
             yield f"So recoveries overlapped, and the cost of one failure is uncertain for: {', '.join(slow)}."
@@ -97,17 +104,17 @@ def caveats(comparison: Comparison) -> Iterator[str]:
             f"Traffic is dense, so one simulated turn stands for {setup.batch:,} real ones. "
             "Jobs and alignment take longer than they would, and rare messages are rarer."
         )
-    if behind := [name for name, of in comparison.measures.items() if time_lost(of, setup) > HOUR / 2]:
+    if behind := [name for name, measures in comparison.measures.items() if time_lost(measures, setup) > HOUR / 2]:
         yield f"These lose more than half of their time and may never catch up: {', '.join(behind)}."
 
 
 def document(comparison: Comparison) -> dict[str, Any]:
     """The setup and all figures, for programs."""
     setup, traffic = comparison.setup, comparison.setup.traffic
-    names = [each.name for each in traffic.members]
+    names = [member.name for member in traffic.members]
     return {
         "workload": traffic.name,
-        "participants": [each._asdict() for each in traffic.members],
+        "participants": [member._asdict() for member in traffic.members],
         "channels": [{"source": names[a], "target": names[b], "rate": rate} for a, b, rate in traffic.flows],
         "message_bytes": traffic.message_bytes,
         "interval_seconds": setup.interval,
@@ -118,7 +125,7 @@ def document(comparison: Comparison) -> dict[str, Any]:
         "seeds": comparison.seeds,
         "failures": _failures(comparison),
         "strategies": {
-            name: {key: each.value(of, setup) for key, each in FIGURES.items()}
-            for name, of in comparison.measures.items()
+            name: {key: figure.value(measures, setup) for key, figure in FIGURES.items()}
+            for name, measures in comparison.measures.items()
         },
     }

@@ -1,12 +1,12 @@
-"""A bucket: the requests in a row for an epoch, for waking a sleeper, and for a rollback.
+"""A bucket: sequential object store requests for an epoch, for waking a sleeping agent, and for a rollback.
 
-Measured: a coordinator in a process of its own, and 16 participants in this one, with durability ``turn``. Their store is a bucket
-on loopback that takes 30 ms for each request, and 210 ms while those of an epoch are counted. Before an epoch, one agent of each
-participant changes. A rollback lasts until an agent of each has answered again.
+Measured: a coordinator process and 16 in-process participants, with durability ``turn``. Their store is a loopback
+bucket with 30 ms per request, or 210 ms while an epoch's requests are counted. One agent of each participant changes
+before each epoch. A rollback is timed until an agent of every participant has answered again.
 
 Reference: for the rollback, the time of one request to that bucket.
 
-Bound: an epoch writes its packs side by side, and then its manifest. A sleeper's state is in one pack.
+Bound: an epoch writes its packs concurrently, then its manifest. A sleeping agent's state is in one pack.
 """
 
 from __future__ import annotations
@@ -38,11 +38,11 @@ STORE: Final = "s3://bench"
 _PATIENCE_SECONDS: Final = 120
 _POLL_SECONDS: Final = 0.01
 _SLOWER_TO_COUNT: Final = 7
-"""All participants and the bucket share one GIL, so 48 requests that go side by side need more than 30 ms to begin."""
+"""Delay multiplier. Participants and bucket share one GIL, so starting 48 concurrent requests takes over 30 ms."""
 
 
 class Node(Agent, kind="node"):
-    """Has 1 kB of state that no other agent has. Equal states would share their bytes in the store, and in caches."""
+    """An agent with 1 kB of unique state. Identical states would be deduplicated in the store and in caches."""
 
     content = value(bytes, default=b"")
 
@@ -53,18 +53,18 @@ class Node(Agent, kind="node"):
 
 
 class Sleeper(Node, kind="sleeper"):
-    """The same on demand."""
+    """An on-demand `Node`, which is evicted from memory when idle."""
 
 
 async def run(settings: Settings) -> list[Row]:
-    """Measure each of the three a few times."""
+    """Measure epochs, wake-ups and rollbacks."""
     if importlib.util.find_spec("obstore") is None:
-        sys.stderr.write("The bucket is left out: run `pip install 'cleancut[s3]'`.\n")
+        sys.stderr.write("The bucket is left out: run `pip install obstore`.\n")
         return []
     size, delay, cycles = settings.pick((2, 0.001, 1), (16, 0.03, 3), (16, 0.03, 9))
     with slow_bucket() as bucket:
-        async with systems() as each, AsyncExitStack() as stack:
-            cluster = await each.cluster({"kind": "manual", "pause_ms": 0, "durability": "turn"}, STORE)
+        async with systems() as harness, AsyncExitStack() as stack:
+            cluster = await harness.cluster({"kind": "manual", "pause_ms": 0, "durability": "turn"}, STORE)
             team = _Team(cluster, bucket, delay)
             for number in range(size):
                 member = Participant(
@@ -113,13 +113,13 @@ class _Team:
                 return int(ended["epoch"])
 
     async def epoch_in_a_row(self) -> int:
-        """The requests in a row for an epoch in which each participant has changed."""
+        """Count the sequential requests of an epoch in which every participant has changed."""
         await self._call_all()
         await self._slowly(self.epoch(), _SLOWER_TO_COUNT)
         return in_a_row(self._bucket.requests)
 
     async def wake_in_a_row(self, agent: str) -> int:
-        """The requests in a row for a call to an agent that has left memory."""
+        """Count the sequential requests of a call to an agent that was evicted from memory."""
         await self.members[0].call(agent, Add(0))
         await self.epoch()
         async with asyncio.timeout(_PATIENCE_SECONDS):
@@ -129,7 +129,7 @@ class _Team:
         return in_a_row(self._bucket.requests)
 
     async def rollback_ms(self) -> float:
-        """The time to go back to the newest epoch."""
+        """Time a rollback to the newest epoch."""
         epoch, before = await self.epoch(), self.members[0].incarnation
 
         async def go_back() -> None:
@@ -143,14 +143,15 @@ class _Team:
     async def request_ms(self) -> float:
         """The time of one request on a connection that is open."""
         store = await asyncio.to_thread(connect, STORE, ClusterName("probe"), writable=True)
-        await asyncio.to_thread(store.put, key := f"probe-{time.monotonic_ns()}", b"x")
+        key = f"probe-{time.monotonic_ns()}"
+        await asyncio.to_thread(store.put, key, b"x")
         return await self._slowly(asyncio.to_thread(store.get, key, size_max=1))
 
     async def _call_all(self) -> None:
         await asyncio.gather(*(member.call(f"node/{number}", Add(0)) for number, member in enumerate(self.members)))
 
     async def _slowly(self, work: Awaitable[Any], factor: int = 1) -> float:
-        """Do something while the bucket is slow. Returns its milliseconds."""
+        """Await `work` with the bucket's delay enabled, and return the elapsed milliseconds."""
         self._bucket.delay, self._bucket.requests, began = factor * self._delay, [], time.perf_counter()
         await asyncio.wait_for(work, _PATIENCE_SECONDS)
         self._bucket.delay = 0.0

@@ -1,8 +1,8 @@
 """A call in one folder: without steps, and with ten steps on a slower disk.
 
-Measured: ``participant.call`` in a program with ``folder=``. For the ten steps, each sync of every process takes 2 ms longer.
+Measured: ``participant.call`` in a program with ``folder=``. For the ten steps, 2 ms is added to every fsync.
 
-References: a workflow of DBOS on PostgreSQL, and a graph of LangGraph on SQLite. Each is called within its process, too.
+References: a DBOS workflow on PostgreSQL, and a LangGraph graph on SQLite, both also called in-process.
 
 Bound: one sync for the call, and one for each step.
 """
@@ -19,23 +19,23 @@ NAME = "call-folder"
 
 
 async def run(settings: Settings) -> list[Row]:
-    """Start all systems, and call them in turns."""
+    """Start all systems, and measure them alternately."""
     peers, rows = settings.peers, []
     seconds, cycles = settings.pick((0.0, 1), (0.6, 5), (3.0, 15))
-    async with systems() as each:
+    async with systems() as harness:
         cases = [("a call in one folder", 0, 0, 0.25)]
-        if await each.control_syncs():
+        if await harness.control_syncs():
             cases.append(("a call with ten steps, each sync 2 ms slower", 10, 2, 0.6))
-        callers = {"Cleancut": await each.start(python_program("counter", "counter", "folder", "turn"))}
+        callers = {"Cleancut": await harness.start(python_program("counter", "counter", "folder", "turn"))}
         if "DBOS" in peers:
-            callers["DBOS"] = await each.start(await each.dbos_command(peers["DBOS"]))
+            callers["DBOS"] = await harness.start(await harness.dbos_command(peers["DBOS"]))
         if "LangGraph" in peers:
-            callers["LangGraph"] = await each.start(
+            callers["LangGraph"] = await harness.start(
                 python_program("langgraph_counter", python=peers["LangGraph"].python)
             )
         for case, steps, sync_ms, bar in cases:
             measures = {
-                name: partial(each.median_ms, caller, seconds, steps=steps, sync_ms=sync_ms)
+                name: partial(harness.median_ms, caller, seconds, steps=steps, sync_ms=sync_ms)
                 for name, caller in callers.items()
             }
             await in_turns(measures, 1)

@@ -22,26 +22,29 @@ NAME = "call-postgres"
 
 
 async def run(settings: Settings) -> list[Row]:
-    """Start the server and both systems, and call them in turns."""
+    """Start the server and both systems, and measure them alternately."""
     peers, clients = settings.peers, settings.pick(4, 64, 64)
-    seconds, long, cycles = settings.pick((0.0, 0.0, 1), (0.6, 5.0, 5), (3.0, 10.0, 15))
-    if not (server := server_of("DBOS")) or find_spec("psycopg") is None:
-        sys.stderr.write(
-            f"{NAME} is left out: run `apt-get install postgresql` and `pip install 'cleancut[postgres]'`.\n"
-        )
+    seconds, load_seconds, cycles = settings.pick((0.0, 0.0, 1), (0.6, 5.0, 5), (3.0, 10.0, 15))
+    server = server_of("DBOS")
+    if not server or find_spec("psycopg") is None:
+        sys.stderr.write(f"{NAME} is left out: run `apt-get install postgresql` and `pip install 'psycopg[binary]'`.\n")
         return []
-    async with systems() as each:
-        url, cluster = await each.postgres(server), await each.cluster({"durability": "turn"})
-        callers = {"Cleancut": await each.start(python_program("counter", "counter", cluster.folder, "turn", url))}
+    async with systems() as harness:
+        url, cluster = await harness.postgres(server), await harness.cluster({"durability": "turn"})
+        callers = {"Cleancut": await harness.start(python_program("counter", "counter", cluster.folder, "turn", url))}
         if "DBOS" in peers:
-            callers["DBOS"] = await each.start(python_program("dbos_counter", url, python=peers["DBOS"].python))
+            callers["DBOS"] = await harness.start(python_program("dbos_counter", url, python=peers["DBOS"].python))
         for caller in callers.values():
-            await each.per_second(caller, seconds, clients)
-        rows, beside = [], partial(rows_beside_peers, NAME, peers=peers)
+            await harness.per_second(caller, seconds, clients)
+        rows, compare = [], partial(rows_beside_peers, NAME, peers=peers)
         for case, steps, bars in (("a call", 0, {"DBOS": 1.0}), ("a call with ten steps", 10, {"DBOS": 0.7})):
-            one = {name: partial(each.median_ms, caller, seconds, steps=steps) for name, caller in callers.items()}
-            rows += beside(f"{case}, log in PostgreSQL", "ms", await in_turns(one, cycles), bars=bars)
-        many = {name: partial(each.per_second, caller, long, clients) for name, caller in callers.items()}
-        rates = await in_turns(many, settings.pick(1, 3, 9))
-    crowd = f"calls from {clients} clients, log in PostgreSQL"
-    return [*rows, *beside(crowd, "a second", rates, bars={"DBOS": 3}, at_least=True)]
+            latency = {
+                name: partial(harness.median_ms, caller, seconds, steps=steps) for name, caller in callers.items()
+            }
+            rows += compare(f"{case}, log in PostgreSQL", "ms", await in_turns(latency, cycles), bars=bars)
+        throughput = {
+            name: partial(harness.per_second, caller, load_seconds, clients) for name, caller in callers.items()
+        }
+        rates = await in_turns(throughput, settings.pick(1, 3, 9))
+    load_case = f"calls from {clients} clients, log in PostgreSQL"
+    return [*rows, *compare(load_case, "a second", rates, bars={"DBOS": 3}, at_least=True)]

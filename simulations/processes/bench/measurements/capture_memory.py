@@ -1,12 +1,11 @@
-"""Capture memory: how much more memory a full cut needs at its peak, as a part of the state's size.
+"""Capture memory: the peak extra memory of a full snapshot, as a fraction of the state's size.
 
-Measured: the peak of the process's resident memory during a full cut of 200 MB onto disk, less what it held before, over
-the size of the state.
+Measured: the rise in resident memory while a full snapshot of 200 MB is written to disk.
 
-Reference: the size of the state itself. Interleaved, for comparison: the same peak of one encode of all of it in memory.
+Reference: the size of the state. For comparison, the same rise when the entire state is encoded in memory.
 
-Bound: what waits in memory is the pack being filled and `UPLOADS_MAX` + 1 finished ones (1/64 of the state each, at least
-2 MB), and one list of chunk references: 1/64 x 4 = 0.06 of what was compressed, 0.03 of the state here.
+Bound: memory holds the pack being filled, `UPLOADS_MAX` + 1 finished packs (each 1/64 of the state, at least 2 MB),
+and one list of chunk references. That is 1/64 x 4 = 0.06 of the compressed size, or 0.03 of the state here.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ _PAGE = os.sysconf("SC_PAGE_SIZE")
 
 
 async def run(settings: Settings) -> list[Row]:
-    """Measure."""
+    """Measure the peak memory of snapshots and of inline encoding."""
     agents = settings.pick(2, 400, 400)
     cycles = settings.pick(1, 3, 7)
     contents = [make_pages(seed) for seed in range(agents)]
@@ -49,13 +48,13 @@ async def run(settings: Settings) -> list[Row]:
                 solo.control.abort()
                 await asyncio.sleep(0.05)
                 gc.collect()
-                with Peak() as whole:
+                with Peak() as inline_peak:
                     data = msgspec.msgpack.encode(contents)
                 del data
                 gc.collect()
                 if cycle:  # in the first cycle the allocator takes memory that it keeps
                     ours.append((peak.extra_bytes, state))
-                    inline.append((whole.extra_bytes, state))
+                    inline.append((inline_peak.extra_bytes, state))
     return [
         row_of(
             NAME,

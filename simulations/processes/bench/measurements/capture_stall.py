@@ -1,16 +1,16 @@
-"""Capture stall: how long a cut holds the event loop, against encoding the same state inline.
+"""Capture stall: how long a snapshot blocks the event loop, compared with encoding the same state inline.
 
-Measured: the longest gap of a ticker that does nothing else, from the start order to the report, in a real participant that
-takes full cuts of 0.5, 50 and 1000 MB of keyed state onto disk. Median of the longest gaps of several cuts.
+Measured: the longest gap between ticks of an otherwise idle task, from the epoch's start command to the report. A real
+participant writes full snapshots of 0.5, 50 and 1000 MB of keyed state to disk. The result is the median over cycles.
 
-Reference: one `msgspec` encode of the same live objects, agent by agent, on the loop: the least that any snapshot taken
-inline must hold it for; what would follow (hash, compression, write) is not even counted.
+Reference: encoding the same live objects with `msgspec`, agent by agent, on the loop. Any inline snapshot blocks for
+at least this long; hashing, compression and writing are not counted.
 
-The operating system makes gaps, too: notes give the longest gap of the same ticker without a cut, and the longest time on
-the processor that lay between two ticks (which other processes cannot lengthen).
+The operating system also causes gaps. The results therefore include the longest gap without a snapshot, and the most
+CPU time between two ticks, which other processes cannot inflate.
 
-Bound: the freeze is O(agents): 0.4 us each, so 0.8 ms for the 2,000 agents of 1 GB; everything else is slices, at least one
-step long: a step encodes up to 128 entries, or hashes and compresses 64 KiB (0.1 to 0.25 ms).
+Bound: freezing the state takes 0.4 us per agent, or 0.8 ms for the 2,000 agents of 1 GB. The rest runs in time slices
+of at least one unit of work: encoding up to 128 entries, or hashing and compressing 64 KiB (0.1 to 0.25 ms).
 """
 
 from __future__ import annotations
@@ -56,8 +56,8 @@ async def _case(folder: Path, agents: int, cycles: int, bar: float | None) -> li
     gc.collect()
     gc.freeze()
     gaps: list[tuple[float, float]] = []
-    works: list[tuple[float, float]] = []
-    whole: list[tuple[float, float]] = []
+    cpu_gaps: list[tuple[float, float]] = []
+    totals: list[tuple[float, float]] = []
     idle: list[float] = []
     store = open_store(str(folder), CLUSTER)
     async with SoloParticipant(books, store) as solo:
@@ -74,8 +74,8 @@ async def _case(folder: Path, agents: int, cycles: int, bar: float | None) -> li
             quiet, _ = await _tick(asyncio.ensure_future(asyncio.sleep(min(took, 1.0))))
             if cycle >= warm_up:
                 gaps.append((gap, inline))
-                works.append((work, inline_work))
-                whole.append((took, inline))
+                cpu_gaps.append((work, inline_work))
+                totals.append((took, inline))
                 idle.append(quiet)
     size = agents * AGENT_BYTES / 1e6
     case = f"{size:g} MB"
@@ -90,16 +90,16 @@ async def _case(folder: Path, agents: int, cycles: int, bar: float | None) -> li
             notes=f"gap {1000 * median([gap for gap, _ in gaps]):.2f} ms (without a cut {1000 * median(idle):.2f}), "
             f"inline {1000 * median([inline for _, inline in gaps]):.2f} ms",
         ),
-        row_of(NAME, case, "longest work between two ticks / encoding inline", works, bar=bar, unit="CPU-s"),
-        row_of(NAME, case, "cut to report, everything durable / encoding inline", whole, unit="s"),
+        row_of(NAME, case, "longest work between two ticks / encoding inline", cpu_gaps, bar=bar, unit="CPU-s"),
+        row_of(NAME, case, "cut to report, everything durable / encoding inline", totals, unit="s"),
     ]
 
 
 def _inline(state: list[dict[int, Page]]) -> tuple[float, float]:
-    """Seconds, and CPU seconds. Work is compared with work: on a busy machine the seconds would flatter it."""
-    began, worked = time.perf_counter(), time.thread_time()
+    """Return the wall and CPU seconds of inline encoding. Wall time would flatter CPU ratios on a busy machine."""
+    began, cpu_start = time.perf_counter(), time.thread_time()
     encoded = [_encode(pages) for pages in state]
-    took = time.perf_counter() - began, time.thread_time() - worked
+    took = time.perf_counter() - began, time.thread_time() - cpu_start
     assert len(encoded) == len(state)
     return took
 
@@ -108,11 +108,11 @@ async def _tick(until: asyncio.Future[Any]) -> tuple[float, float]:
     """Longest gap between two ticks in seconds, and most CPU time of this thread in one gap."""
     clock, work_clock = time.perf_counter, time.thread_time
     gap = work = 0.0
-    at, worked = clock(), work_clock()
+    before, cpu_before = clock(), work_clock()
     while not until.done():
         await asyncio.sleep(0)
-        now, works = clock(), work_clock()
-        gap = max(gap, now - at)
-        work = max(work, works - worked)
-        at, worked = now, works
+        now, cpu_now = clock(), work_clock()
+        gap = max(gap, now - before)
+        work = max(work, cpu_now - cpu_before)
+        before, cpu_before = now, cpu_now
     return gap, work

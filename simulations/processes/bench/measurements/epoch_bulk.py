@@ -1,14 +1,13 @@
-"""Large epoch: a full epoch of many agents of 500 KB, against the shortest way to make as many bytes durable.
+"""Large epoch: a full epoch of many agents of 500 KB, compared with the fastest way to make the same bytes durable.
 
-Measured: from the start order to the report, when packs and local snapshot are durable, in a real participant on a folder that
-holds nothing yet. The agents' loop goes on meanwhile: all of it is slices of 0.5 ms, and the packs are written by threads.
+Measured: the time from the start command to the report, when packs and local snapshot are durable, in a real
+participant with an empty store. The event loop keeps running: capture uses 0.5 ms slices, and threads write the packs.
 
-Reference: the same state agent by agent through `msgspec`, the bytes through a `PackBuilder` in pieces of 64 KiB (checksum, zstd),
-each pack written and fsynced under a name of its own, all in one go and with nothing else in between.
+Reference: encode each agent's state with `msgspec`, feed it to a `PackBuilder` in 64 KiB pieces (checksum, zstd), and
+write and fsync each pack to its own file, without interruption.
 
-Bound: the slices look at each key and keep the plan from which the next epoch names what did not change: some 0.2 us a key
-beside 1 us of packing. What the threads write beside the loop wins time back where the disk, not the core, is what one
-waits for.
+Bound: capture also visits each key and keeps the index that lets the next epoch reuse unchanged data: about 0.2 us per
+key, on top of 1 us for packing. Background writes win time back when the disk, rather than the CPU, is the bottleneck.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 async def run(settings: Settings) -> list[Row]:
-    """Measure."""
+    """Measure full epochs and the reference alternately."""
     count = settings.pick(2, 60, 1000)
     cycles = settings.pick(1, 7, 9)
     contents = [make_pages(seed) for seed in range(count)]
@@ -65,7 +64,9 @@ async def run(settings: Settings) -> list[Row]:
     finally:
         gc.unfreeze()
     samples = [(epoch[0], bare[0]) for epoch, bare in both]
-    notes = f"{1000 * median([took for took, _ in samples]):.0f} ms, bare {1000 * median([bare for _, bare in samples]):.0f}"
+    epoch_ms = 1000 * median([took for took, _ in samples])
+    bare_ms = 1000 * median([bare for _, bare in samples])
+    notes = f"{epoch_ms:.0f} ms, bare {bare_ms:.0f}"
     case = f"{count} x {AGENT_BYTES // 1000} KB, full"
     metric = "order to report / (encode, pack, fsync)"
     work = [(epoch[1], bare[1]) for epoch, bare in both]
@@ -77,9 +78,9 @@ async def run(settings: Settings) -> list[Row]:
 
 async def _epoch(solo: SoloParticipant, store: ObjectStore) -> tuple[float, float]:
     """Seconds and CPU seconds of a full epoch, which is aborted and deleted afterwards."""
-    began, worked = time.perf_counter(), time.process_time()
+    began, cpu_start = time.perf_counter(), time.process_time()
     await solo.control.order()
-    took, work = time.perf_counter() - began, time.process_time() - worked
+    took, work = time.perf_counter() - began, time.process_time() - cpu_start
     solo.control.abort()
     # Otherwise the next epoch would find its objects there, and only compare them.
     for prefix in ("packs/", "snapshots/"):
@@ -90,7 +91,7 @@ async def _epoch(solo: SoloParticipant, store: ObjectStore) -> tuple[float, floa
 
 def _bare(folder: Path, state: list[dict[int, Page]]) -> tuple[float, float]:
     """Seconds and CPU seconds of the reference."""
-    began, worked = time.perf_counter(), time.process_time()
+    began, cpu_start = time.perf_counter(), time.process_time()
     builder = PackBuilder()
     files = 0
     for pages in state:
@@ -102,7 +103,7 @@ def _bare(folder: Path, state: list[dict[int, Page]]) -> tuple[float, float]:
             files += 1
             builder = PackBuilder()
     _durable(folder / f"pack-{files}", builder)
-    took, work = time.perf_counter() - began, time.process_time() - worked
+    took, work = time.perf_counter() - began, time.process_time() - cpu_start
     for path in folder.iterdir():
         path.unlink()
     return took, work

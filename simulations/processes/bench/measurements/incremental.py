@@ -9,8 +9,8 @@ participant; three kinds of change since the last committed epoch:
 
 Reference: the first epoch of the same cluster, which writes all state.
 
-Bound: an epoch writes each block (32 items of a list) or entry (keyed) that a change touches: 1 % for keyed state. It also writes
-its local snapshots, which name the new chunks.
+Bound: an epoch writes each block (32 list items) or keyed entry that a change touches, which is 1 % for keyed state.
+It also writes its local snapshots, which reference the new chunks.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ CHANGED: Final = ITEMS // 100
 
 
 class Change(msgspec.Struct, frozen=True):
-    """Order to an agent: change 1 % of the state."""
+    """Tells an agent to change 1 % of its state. `how` is ``append`` or ``edit``."""
 
     how: str
     seed: int

@@ -1,20 +1,22 @@
-"""SIGKILL to one of 8 processes with 1000 agents of 5 KB in all: from the kill to new turns, with either durability.
+"""SIGKILL to one of 8 processes with 1000 agents of 5 KB in all: time until new turns run, with either durability.
 
-Measured: real processes over WebSocket, one coordinator, an epoch every second. The killed process is started again at once, as an
-init system would do. The notes have the parts of the time.
+Measured: real processes over WebSocket, one coordinator, an epoch every second. The killed process is restarted
+immediately, as by an init system. The notes break the time down into phases.
 
-``epoch``: until the first new turn at every participant. Detect: until the leader knows of the kill. Restart: until the new process
-has registered. Load: until every participant has its part of the epoch. Replay: until every participant has finished a new turn.
+With ``epoch``, the time runs until every participant has finished a new turn. The phases end when the leader knows of
+the kill (detect), the new process has registered (restart), every participant has loaded its part of the epoch (load),
+and every participant has finished a turn (replay).
 
-``turn``: until the first new turn of the killed participant; the others continue meanwhile. Detect runs at the same time as the
-rest. Restart: until the new process has imported all modules. Load: until it has its state from base and log. Replay: until it is a
-member again and has finished a turn.
+With ``turn``, it runs until the killed participant has finished a new turn; the others keep working. Detection overlaps
+the other phases. These end when the new process has imported its modules (restart), has recovered its state from the
+snapshot and log (load), and has rejoined and finished a turn (replay).
 
-Reference: the time until a new process has imported what a participant needs, measured in the same run between two kills. No
-restart on this machine can be faster. The bar of 1 s is for the whole time.
+Reference: a bare start, the time that a new process needs to import a participant's modules, measured between kills.
+No restart on this machine can be faster. The 1 s target applies to the total.
 
-Bound: a bare start, and then a wait for the disk for each of some six entries and orders (session, adoption of none, rollback,
-fence, incarnation on each disk, acknowledgements), the manifest and one eighth of the state read and decoded, 50 ms together.
+Bound: a bare start plus about 50 ms. That covers a disk sync for each of about six ledger entries and commands
+(session, empty adoption, rollback, fence, incarnation on each disk, acknowledgements), and reading and decoding the
+manifest and one eighth of the state.
 """
 
 from __future__ import annotations
@@ -66,8 +68,8 @@ async def run(settings: Settings) -> list[Row]:
 async def _case(folder: Path, durability: str, participants: int, agents: int, cycles: int) -> list[Row]:
     cluster = LocalCluster(folder, name="bench", coordinator_count=1)
     await asyncio.to_thread(cluster.prepare, {"kind": "manual", "pause_ms": 0, "durability": durability})
-    found: list[RecoverySeconds] = []
-    known: list[float] = []
+    recoveries: list[RecoverySeconds] = []
+    detections: list[float] = []
     work: list[dict[str, float]] = []
     starts: list[float] = []
     try:
@@ -76,7 +78,7 @@ async def _case(folder: Path, durability: str, participants: int, agents: int, c
             Spec(
                 id=f"host-{index + 1}",
                 cluster=cluster.name,
-                coordinators=tuple(each.http for each in cluster.coordinators),
+                coordinators=tuple(coordinator.http for coordinator in cluster.coordinators),
                 transport="websocket",
                 store=cluster.store,
                 secret_file=cluster.secret_file,
@@ -96,57 +98,58 @@ async def _case(folder: Path, durability: str, participants: int, agents: int, c
             before = await incarnation_of(cluster)
             watching = asyncio.create_task(_known_after(cluster, victim.id)) if durability == "turn" else None
             recovery = await kill_participant(cluster, victim, _say_nothing, where="", before=before, module=MODULE)
-            found.append(recovery.seconds)
-            known.append(recovery.seconds.detect if watching is None else await watching)
+            recoveries.append(recovery.seconds)
+            detections.append(recovery.seconds.detect if watching is None else await watching)
             work.append((await cluster.ask(victim.id, {"do": "returns"}))["times"])
     finally:
         await cluster.stop()
     parts = ", ".join(
-        f"{part} {median([getattr(seconds, part) for seconds in found]):.2f}"
+        f"{part} {median([getattr(seconds, part) for seconds in recoveries]):.2f}"
         for part in ("restart", "load", "replay", "total")
     )
     case = f"{participants} processes, {agents} agents, durability {durability}"
-    what = "kill to new turns everywhere" if durability == "epoch" else "kill to a new turn of the killed one"
+    label = "kill to new turns everywhere" if durability == "epoch" else "kill to a new turn of the killed one"
     return [
         row_of(
             NAME,
             case,
-            f"{what} / bare start",
-            list(zip([seconds.total for seconds in found], starts, strict=True)),
+            f"{label} / bare start",
+            list(zip([seconds.total for seconds in recoveries], starts, strict=True)),
             unit="s",
-            notes=f"detect {median(known):.2f}, {parts} s; bare start {median(starts):.2f}; CPU of the new process: {_cpu(work)}",
+            notes=f"detect {median(detections):.2f}, {parts} s; bare start {median(starts):.2f}; "
+            f"CPU of the new process: {_cpu(work)}",
         ),
         row_of(
             NAME,
             case,
-            f"{what} / {BAR_SECONDS:g} s",
-            [(seconds.total, BAR_SECONDS) for seconds in found],
+            f"{label} / {BAR_SECONDS:g} s",
+            [(seconds.total, BAR_SECONDS) for seconds in recoveries],
             bar=1.0,
             unit="s",
-            notes="the bar is absolute, the machine is not",
+            notes="the target is an absolute time, so the result depends on the machine",
         ),
     ]
 
 
 def _cpu(work: list[dict[str, float]]) -> str:
-    """CPU seconds of the new process. They say more than elapsed seconds if other programs use the machine."""
+    """Format the new process's CPU seconds per phase, which are more reliable than wall time on a busy machine."""
     marks = ("started", "entered", "resumed")
-    found = [median([each[f"{mark}_cpu"] for each in work]) for mark in marks if f"{mark}_cpu" in work[0]]
-    steps = [found[0], *(after - before for before, after in itertools.pairwise(found))]
+    medians = [median([times[f"{mark}_cpu"] for times in work]) for mark in marks if f"{mark}_cpu" in work[0]]
+    steps = [medians[0], *(after - before for before, after in itertools.pairwise(medians))]
     return ", ".join(
-        f"{what} {step:.2f}" for what, step in zip(("imports", "entering", "first turn"), steps, strict=False)
+        f"{phase} {step:.2f}" for phase, step in zip(("imports", "entering", "first turn"), steps, strict=False)
     )
 
 
 async def _known_after(cluster: LocalCluster, name: str) -> float:
-    """Seconds until the leader no longer counts a participant's present life as a member."""
+    """Return the seconds until the leader no longer counts the participant's current session as a member."""
     began = time.perf_counter()
     sessions: list[int] = []
     while True:
         listed = (await cluster.call("GET", "/v1/participants"))["participants"]
-        (found,) = [each for each in listed if each["id"] == name]
-        sessions = sessions or [found["session"]]
-        if found["state"] != "member" or found["session"] != sessions[0]:
+        (participant,) = [entry for entry in listed if entry["id"] == name]
+        sessions = sessions or [participant["session"]]
+        if participant["state"] != "member" or participant["session"] != sessions[0]:
             return time.perf_counter() - began
         await cluster.work_for(POLL_SECONDS)
 

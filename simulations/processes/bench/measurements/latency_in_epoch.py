@@ -1,17 +1,17 @@
-"""Latency in an epoch: how long messages take while epochs are taken, against the same without.
+"""Latency in an epoch: message latency with and without periodic epochs.
 
-Measured: one participant with ten agents of 500 KB and a store on disk; a script plays the coordinator. Messages of 100 bytes arrive
-every millisecond. Each changes its agent's state (so that most of the state has changed at the next epoch) and is passed on to a
-second agent, which changes its state, too. The latency is the time from the instant at which the message was due to the end of
-that second turn. Windows with an epoch every 2 s alternate with windows without.
+Measured: one participant with ten agents of 500 KB, a store on disk and a scripted coordinator. Messages of 100 bytes
+arrive every millisecond. Each changes its agent's state, so that most state is dirty by the next epoch, and is
+forwarded to a second agent, which does the same. Latency runs from the message's scheduled time to the end of that
+second turn. Windows with an epoch every 2 s alternate with windows without epochs.
 
-The rate is 20,000 messages a second, or a quarter of what the machine handles in a burst. More would measure the queue.
+The rate is 20,000 messages a second, capped at a quarter of the machine's burst capacity to avoid measuring queueing.
 
-Reference: the windows without epochs. For the loop's longest gap: a ticker of the same period with nothing else on the loop.
+Reference: the windows without epochs. For the loop's longest gap: a ticker with the same period on an idle loop.
 
-Bound: a slice of a cut is 0.5 ms, so is a message's longest wait for one; a cut holds the loop for 10 us. The operating system
-makes gaps, too, of any length on a busy machine: a row without bar tells the most that the loop's thread worked between two
-ticks, which other processes cannot lengthen.
+Bound: the cut itself blocks the loop for 10 us, and capture runs in 0.5 ms slices, so a message waits at most that long
+for one. On a busy machine the operating system adds gaps of any length. An extra row therefore reports the loop
+thread's most CPU time between two ticks, which other processes cannot inflate.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ class Shelf(Agent, kind="shelf"):
 
     @handler
     async def on_parcel(self, ctx: Context, parcel: Parcel) -> None:
-        """Keep the parcel; send it on, or note its arrival."""
+        """Store the parcel, then forward it or record its latency."""
         self.parcels[parcel.slot] = parcel.content
         if parcel.last:
             self._arrived(time.perf_counter() - parcel.due)
@@ -105,20 +105,21 @@ async def run(settings: Settings) -> list[Row]:
     pairs = list(zip(on, off, strict=True))
     notes = (
         f"{rate:,.0f} messages/s, {sum(window.epochs for window in on)} epochs; "
-        f"p99 {1000 * median([window.p99 for window in on]):.2f} ms, without {1000 * median([window.p99 for window in off]):.2f}"
+        f"p99 {1000 * median([window.p99 for window in on]):.2f} ms, "
+        f"without {1000 * median([window.p99 for window in off]):.2f}"
     )
     gaps = (
         f"{1000 * median([window.gap for window in on]):.2f} ms, without epochs "
         f"{1000 * median([window.gap for window in off]):.2f}, idle {1000 * median(idle):.2f}"
     )
     over = [(max(window.gap - quiet, 1e-6), GAP_GOAL_SECONDS) for window, quiet in zip(on, idle, strict=True)]
-    work = [(above.work, below.work) for above, below in pairs]
+    work = [(measured.work, baseline.work) for measured, baseline in pairs]
     return [
         row_of(
             NAME,
             case,
             "p99, on / off",
-            [(above.p99, below.p99) for above, below in pairs],
+            [(measured.p99, baseline.p99) for measured, baseline in pairs],
             bar=1.1,
             unit="s",
             notes=notes,
@@ -162,12 +163,12 @@ class _Bench:
         epochs: list[asyncio.Task[None]] = []
         gap = work = 0.0
         began = at = clock()
-        worked = work_clock()
+        cpu_before = work_clock()
         while at < began + seconds:
             await asyncio.sleep(TICK_SECONDS)
-            now, works = clock(), work_clock()
-            gap, work = max(gap, now - at - TICK_SECONDS), max(work, works - worked)
-            at, worked = now, works
+            now, cpu_now = clock(), work_clock()
+            gap, work = max(gap, now - at - TICK_SECONDS), max(work, cpu_now - cpu_before)
+            at, cpu_before = now, cpu_now
             # Messages that were due while the loop was blocked keep the instant at which they were due.
             while rate and self._sent < (at - began) * rate:
                 self._throw(1, began + self._sent / rate)

@@ -1,7 +1,7 @@
 """Load: 20,000 messages a second into ten states of 500 KB, with a snapshot every 2 s.
 
-Measured: a program with one folder and durability ``epoch``. Each message replaces 100 bytes. The programs only note times, so
-one rule judges all.
+Measured: a program with ``folder=`` and durability ``epoch``. Each message replaces 100 bytes. The programs only
+record timestamps, so the same code computes the results for both systems.
 
 Reference: Bytewax with the same work.
 
@@ -30,7 +30,7 @@ class Load(NamedTuple):
 
     seconds: float
     warm_up: float = 3.0
-    """Seconds before these, in which the states fill."""
+    """Seconds before the measurement, during which the states fill."""
     rate: int = 20_000
     interval_ms: int = 2_000
 
@@ -42,8 +42,8 @@ async def run(settings: Settings) -> list[Row]:
     if peer := settings.peers.get("Bytewax"):
         commands["Bytewax"] = python_program("bytewax_load", python=peer.python)
     measures = {name: partial(_measure, name, command, load) for name, command in commands.items()}
-    found = await in_turns(measures, settings.pick(1, 3, 6))
-    p99s, shares = ({name: [each[at] for each in cycles] for name, cycles in found.items()} for at in (0, 1))
+    results = await in_turns(measures, settings.pick(1, 3, 6))
+    p99s, shares = ({name: [cycle[index] for cycle in cycles] for name, cycles in results.items()} for index in (0, 1))
     work, peers = f"{load.rate:,} messages a second under snapshots", settings.peers
     return [
         *rows_beside_peers(NAME, f"latency (p99) of {work}", "ms", p99s, peers, bars={"Bytewax": 0.15}, always=True),
@@ -58,7 +58,7 @@ async def _measure(name: str, command: Sequence[object], load: Load) -> tuple[fl
     with scratch_folder() as folder:
         cpu = float(await run_to_end([*command, KEYS, VALUES, load.rate, count, load.interval_ms], folder))
         handled, snapshots = (array("d", (folder / file).read_bytes()) for file in ("handled", "snapshots"))
-    # By the planned seconds: a program that falls behind must not seem to need less.
+    # Divide by the planned duration, so that a program that falls behind does not appear to use less CPU.
     return 1000 * p99_of(name, handled, snapshots, load), cpu / (load.warm_up + load.seconds)
 
 

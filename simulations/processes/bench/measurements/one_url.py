@@ -1,11 +1,11 @@
-"""A fleet that is one URL: what a call costs, what workers ask of the database, and how long a takeover takes.
+"""Workers with database=: call latency, load on the database, and takeover time.
 
-Measured: ``participant.call`` in a worker with ``database=``; then a ``Client`` that calls 1, 2, 4 and 16 workers, with the
-server's own counts; then the time from the loss of one of three workers until all agents have answered that client.
+Measured: ``participant.call`` in a worker with ``database=``. Then a ``Client`` that calls 1, 2, 4 and 16 workers,
+with PostgreSQL's own counters. Then the time from losing one of three workers until all agents have answered again.
 
-Reference: the same program with ``log=`` beside one coordinator, on the same server.
+Reference: the same program with ``log=`` and a separate coordinator, on the same server.
 
-Bound: one commit for a call. A takeover waits for a lease of 2 s, unless the worker's machine says that the process is gone.
+Bound: one commit per call. A takeover waits for a 2 s lease, unless the worker's machine reports the process as gone.
 """
 
 from __future__ import annotations
@@ -42,57 +42,59 @@ _SPREAD_SECONDS: Final = 300
 _COUNTS: Final = """
 SELECT pg_snapshot_xmax(pg_current_snapshot())::text::float8, (pg_current_wal_insert_lsn() - '0/0')::float8,
   (SELECT count(*) - 1 FROM pg_stat_activity WHERE backend_type = 'client backend' AND datname = current_database())"""
-"""Transactions that have written, bytes of the write-ahead log, and the connections of others."""
+"""Counts writing transactions, write-ahead log bytes, and connections other than this one."""
 
 
 async def run(settings: Settings) -> list[Row]:
-    """Start the server, and measure one thing after the other."""
-    if not (server := server_of("DBOS")) or find_spec("psycopg") is None:
-        sys.stderr.write(
-            f"{NAME} is left out: run `apt-get install postgresql` and `pip install 'cleancut[postgres]'`.\n"
-        )
+    """Measure call cost, database load and takeovers."""
+    server = server_of("DBOS")
+    if not server or find_spec("psycopg") is None:
+        sys.stderr.write(f"{NAME} is left out: run `apt-get install postgresql` and `pip install 'psycopg[binary]'`.\n")
         return []
-    async with systems() as each:
-        rows = await _beside_a_coordinator(each, await each.postgres(server), settings)
+    async with systems() as harness:
+        rows = await _beside_a_coordinator(harness, await harness.postgres(server), settings)
     async with _fleet(server, settings) as fleet:
         for size in settings.pick([2], [1, 2, 4, 16], [1, 2, 4, 16]):
             rows += await fleet.under_load(size)
-    # A fleet of their own, since agents write more for a while after a takeover.
+    # Takeovers use a separate fleet, since agents write more for a while afterwards.
     async with _fleet(server, settings) as fleet:
         return rows + await fleet.takeovers()
 
 
 @asynccontextmanager
 async def _fleet(server: str, settings: Settings) -> AsyncIterator[_Fleet]:
-    async with systems() as each:
-        with closing(Pool(url := await each.postgres(server))) as pool:
+    async with systems() as harness:
+        url = await harness.postgres(server)
+        with closing(Pool(url)) as pool:
             async with Client(database=url) as client:
-                yield _Fleet(each, url, pool, client, settings)
+                yield _Fleet(harness, url, pool, client, settings)
 
 
-async def _beside_a_coordinator(each: Systems, url: str, settings: Settings) -> list[Row]:
-    # Many short cycles, since the time of a sync drifts by more than the tenth that is to be told apart.
+async def _beside_a_coordinator(harness: Systems, url: str, settings: Settings) -> list[Row]:
+    # Use many short cycles, since sync latency drifts by more than the 10% difference to be detected.
     seconds, clients, cycles = settings.pick((0.0, 4, 1), (0.15, 64, 41), (0.3, 64, 101))
     with closing(Pool(url)) as pool:
         await asyncio.to_thread(pool.run, "CREATE SCHEMA raft")
-    cluster = await each.cluster({"durability": "turn"})
-    theirs = await each.start(python_program("counter", "counter", cluster.folder, "turn", f"{url}?schema=raft"))
-    ours = await each.start(python_program("counter", "counter", "", "turn", url))
-    one = await interleave(partial(each.median_ms, ours, seconds), partial(each.median_ms, theirs, seconds), cycles)
-    crowd = partial(each.per_second, seconds=3 * seconds, clients=clients)
-    many = await interleave(partial(crowd, ours), partial(crowd, theirs), cycles)
+    cluster = await harness.cluster({"durability": "turn"})
+    theirs = await harness.start(python_program("counter", "counter", cluster.folder, "turn", f"{url}?schema=raft"))
+    ours = await harness.start(python_program("counter", "counter", "", "turn", url))
+    latencies = await interleave(
+        partial(harness.median_ms, ours, seconds), partial(harness.median_ms, theirs, seconds), cycles
+    )
+    throughput = partial(harness.per_second, seconds=3 * seconds, clients=clients)
+    rates = await interleave(partial(throughput, ours), partial(throughput, theirs), cycles)
     row = partial(row_of, NAME, metric="database= / log=", against="`log=`")
     return [
-        row("a call", samples=one, unit="ms", bar=1.1),
-        row(f"calls from {clients} clients", samples=many, unit="a second", bar=0.9, at_least=True),
+        row("a call", samples=latencies, unit="ms", bar=1.1),
+        row(f"calls from {clients} clients", samples=rates, unit="a second", bar=0.9, at_least=True),
     ]
 
 
 class _Fleet:
     """Workers on one database, and a client that checks each reply."""
 
-    def __init__(self, each: Systems, url: str, pool: Pool, client: Client, settings: Settings) -> None:
-        self._each, self._url, self._pool, self._client, self._settings = each, url, pool, client, settings
+    def __init__(self, harness: Systems, url: str, pool: Pool, client: Client, settings: Settings) -> None:
+        self._each, self._url, self._pool, self._client, self._settings = harness, url, pool, client, settings
         self._workers: dict[str, Program] = {}
         self._counts = dict.fromkeys((f"counter/k{number}" for number in range(64)), 0)
 
@@ -112,18 +114,18 @@ class _Fleet:
 
     async def takeovers(self) -> list[Row]:
         rows = []
-        for how, leads in product((signal.SIGKILL, signal.SIGSTOP), (False, True)):
-            took = [await self._lose(how, leads=leads) for _ in range(self._settings.pick(1, 3, 9))]
-            case = f"from {how.name} to {'the leader' if leads else 'a worker'} until all agents have answered"
-            rows.append(row_of(NAME, case, "s", [(each, 1) for each in took], unit="s", bar=5, always=True))
+        for signum, leads in product((signal.SIGKILL, signal.SIGSTOP), (False, True)):
+            took = [await self._lose(signum, leads=leads) for _ in range(self._settings.pick(1, 3, 9))]
+            case = f"from {signum.name} to {'the leader' if leads else 'a worker'} until all agents have answered"
+            rows.append(row_of(NAME, case, "s", [(seconds, 1) for seconds in took], unit="s", bar=5, always=True))
         return rows
 
-    async def _lose(self, how: signal.Signals, *, leads: bool) -> float:
+    async def _lose(self, signum: signal.Signals, *, leads: bool) -> float:
         await self._grow(3)
         ((holder,),) = await asyncio.to_thread(self._pool.run, "SELECT holder FROM cleancut_cluster")
         worker = self._workers.pop(next(name for name in self._workers if holder.startswith(f"{name}.") == leads))
         began = time.monotonic()
-        worker.process.send_signal(how)
+        worker.process.send_signal(signum)
         await self._call(0)
         if worker.process.returncode is None:
             worker.process.kill()
@@ -146,13 +148,14 @@ class _Fleet:
         return len(shares) == len(self._workers) and max(shares) <= fair_share(len(shares)) and not state.suspended
 
     async def _call(self, seconds: float) -> None:
-        """Call all agents side by side, each at least once."""
+        """Call all agents concurrently for this long, each at least once."""
         end = time.monotonic() + seconds
 
         async def call(agent: str) -> None:
             while True:
                 self._counts[agent] += 1
-                if (count := await self._client.call(agent, Add(0), answer=int)) != self._counts[agent]:
+                count = await self._client.call(agent, Add(0), answer=int)
+                if count != self._counts[agent]:
                     raise RuntimeError(f"{agent} has answered call {self._counts[agent]} with {count}")
                 if time.monotonic() >= end:
                     return

@@ -1,17 +1,17 @@
 """Path overhead: CPU time of a message with epochs every 2 s and every 200 ms, against the same without.
 
-Measured on real processes: two participants over WebSocket, each with 500 KB of state of which every message changes 100 bytes
-(so an epoch finds all of it changed), 512 messages under way for ever, one coordinator, a store on disk. Windows without
-epochs, with an epoch every 2 s and with one every 200 ms, their order rotated each cycle. The bar is for the participants'
-CPU time, threads included; a row without bar adds the coordinator's.
+Measured on real processes: two participants over WebSocket, one coordinator, and a store on disk. Each participant has
+500 KB of state, and each of 512 circulating messages changes 100 bytes, so every epoch finds all state dirty. Windows
+without epochs, with one every 2 s and with one every 200 ms rotate in each cycle. The target applies to the
+participants' CPU time, including threads; an extra row adds the coordinator's.
 
-Reference: the windows without epochs of the same cycle, on the same processes.
+Reference: the same cycle's window without epochs, on the same processes.
 
-An epoch costs CPU time, not a share of it: on a machine whose processors are busy with other things fewer messages are handled
-between two epochs, and the ratio is worse than it would be. Notes give the share of a core that the participants had.
+An epoch costs a fixed amount of CPU time. A busy machine handles fewer messages between epochs, which worsens the
+ratio, so the notes give the share of a core that the participants received.
 
-Bound: a full epoch of 5,000 values encodes, hashes and compresses 500 KB: about 4 ms of CPU, 3 ms of bookkeeping for the values
-that change while the cut is open. Every 2 s that is 0.4 % of a busy core; every 200 ms 3.5 %.
+Bound: a full epoch of 5,000 values encodes, hashes and compresses 500 KB in about 4 ms of CPU, plus 3 ms of bookkeeping
+for values that change during capture. That is 0.4 % of a busy core every 2 s, and 3.5 % every 200 ms.
 """
 
 from __future__ import annotations
@@ -37,8 +37,8 @@ async def run(settings: Settings) -> list[Row]:
             await processes.throw(UNDER_WAY)
             await _window(processes, 200, min(seconds, 1.0))
             for cycle in range(cycles):
-                for place in range(len(intervals)):
-                    interval = intervals[(cycle + place) % len(intervals)]
+                for position in range(len(intervals)):
+                    interval = intervals[(cycle + position) % len(intervals)]
                     windows[interval].append(await _window(processes, interval, seconds))
             aborted = sum(epoch["state"] == "aborted" for epoch in await processes.epochs())
     rows = []
@@ -56,7 +56,7 @@ async def run(settings: Settings) -> list[Row]:
                 NAME,
                 case,
                 "CPU-s per message, on / off",
-                [(above[0], below[0]) for above, below in zip(on, off, strict=True)],
+                [(measured[0], baseline[0]) for measured, baseline in zip(on, off, strict=True)],
                 bar={2000: 1.02, 200: 1.08}[interval],
                 unit="CPU-s",
                 notes=notes,
@@ -67,7 +67,7 @@ async def run(settings: Settings) -> list[Row]:
                 NAME,
                 case,
                 "the same with the coordinator's CPU",
-                [(above[1], below[1]) for above, below in zip(on, off, strict=True)],
+                [(measured[1], baseline[1]) for measured, baseline in zip(on, off, strict=True)],
                 unit="CPU-s",
             )
         )
@@ -75,7 +75,7 @@ async def run(settings: Settings) -> list[Row]:
 
 
 async def _window(processes: Processes, interval_ms: int, seconds: float) -> tuple[float, float, int, float]:
-    """CPU seconds per message without and with the coordinator's, epochs that ended, and cores that the participants had."""
+    """Return participants' CPU seconds per message, the same with the coordinator's, epochs ended, and cores used."""
     await processes.set_policy(interval_ms)
     await _quiet(processes, interval_ms)
     before = len(await processes.epochs())
@@ -90,8 +90,13 @@ async def _window(processes: Processes, interval_ms: int, seconds: float) -> tup
     epochs = len(await processes.epochs()) - before
     await processes.set_policy(0)
     messages = turns_after - turns
-    own = cpu_after - cpu
-    return own / messages, (own + coordinator_after - coordinator) / messages, epochs, own / seconds
+    participant_cpu = cpu_after - cpu
+    return (
+        participant_cpu / messages,
+        (participant_cpu + coordinator_after - coordinator) / messages,
+        epochs,
+        participant_cpu / seconds,
+    )
 
 
 async def _quiet(processes: Processes, interval_ms: int) -> None:

@@ -1,17 +1,16 @@
 """Recover all: load the agents of one participant from an epoch, with nothing of it in memory.
 
-Measured: from the restore order to all agents loaded, by the loader that a participant uses: manifest, local snapshot and
-packs are read and checked against their digests, and each agent's state is checked against its class and taken over. Agents of
-500 KB, keyed state of 1 KB each.
+Measured: the time from the restore command until the real loader has loaded all agents. It reads the manifest, local
+snapshot and packs, verifies their digests, validates each state against its class, and installs it. Each agent has
+500 KB of keyed state in 1 KB entries.
 
-Reference: read the packs whole, unfold the chunks, take the checksum of each and decode them into dicts of objects, with the
-garbage collector off: the least that gives Python objects.
+Reference: read the packs in full, then decompress, checksum and decode each chunk into dicts of objects, with the
+garbage collector off. This is the minimum work that yields Python objects.
 
-Before each of them the kernel is told to drop the store's files from its cache, so both begin at the disk.
+The store's files are evicted from the page cache before each measurement, so both read from disk.
 
-Bound: besides, each entry is split off and its bytes are copied, since they are what the state keeps: about a fifth of the
-decoding. What a thread reads and unfolds beside the loop can win that back where a core is free; where none is, each
-change of threads waits for its turn.
+Bound: the loader also splits out and copies each entry's bytes, which the state retains: about a fifth of the decoding
+time. Reading and decompressing in a thread can win that back if a core is free; otherwise thread switches add delay.
 """
 
 from __future__ import annotations
@@ -52,7 +51,7 @@ _decode = msgspec.msgpack.Decoder(list[tuple[int, Page]]).decode
 
 
 async def run(settings: Settings) -> list[Row]:
-    """Measure."""
+    """Measure restores and the reference alternately."""
     count = settings.pick(3, 100, 1000)
     cycles = settings.pick(1, 7, 9)
     with scratch_folder() as folder:
@@ -85,7 +84,7 @@ async def _filled(folder: Path, count: int) -> _World:
         (member,) = cluster.coordinator.manifest(epoch).members
     manifest = store.get(manifest_key(epoch), size_max=MANIFEST_BYTES_MAX)
     snapshots = read_snapshot(store, member.snapshot).agents
-    order = Restore(
+    command = Restore(
         term=1,
         session=1,
         incarnation=2,
@@ -96,18 +95,18 @@ async def _filled(folder: Path, count: int) -> _World:
         version=2,
         members=(Member(id=ParticipantId("p0"), session=1, address="", agents=names, targets=None),),
     )
-    return _World(folder, store, order, snapshots)
+    return _World(folder, store, command, snapshots)
 
 
 class _World:
     """A store on disk, with measured code and reference."""
 
     def __init__(
-        self, folder: Path, store: FilesystemStore, order: Restore, snapshots: tuple[AgentSnapshot, ...]
+        self, folder: Path, store: FilesystemStore, command: Restore, snapshots: tuple[AgentSnapshot, ...]
     ) -> None:
         self._folder = folder
         self._store = store
-        self._order = order
+        self._order = command
         self._snapshots = snapshots
         self._packs = sorted(
             {

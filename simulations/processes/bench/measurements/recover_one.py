@@ -1,13 +1,13 @@
 """Recover one: an agent of 500 KB out of its epoch, and the turns that were logged after it.
 
-Measured: read the agent's chunks, decode them into its host, read a log of 1,000 turns (one write of a key, one send each) and
-apply it. And how fast a longer log is applied, in turns a second.
+Measured: read and decode the agent's chunks, then read and apply a log of 1,000 turns, each with one key write and one
+send. Also the replay rate of a longer log, in turns per second.
 
-Reference: read the same bytes, take their checksums and decode state and records from msgpack: the least that gives Python
-objects.
+Reference: read and checksum the same bytes, and decode the state and records from msgpack. This is the minimum work
+that yields Python objects.
 
-Bound: a turn's record is decoded in 0.8 us and applied in 2; 500 KB are decoded in 1 ms. LangGraph takes 1.7 to 1.9 of the
-reference for the state alone, Ray 2.0.
+Bound: a turn's record is decoded in 0.8 us and applied in 2 us; 500 KB are decoded in 1 ms. For the state alone,
+LangGraph takes 1.7 to 1.9 times the reference, and Ray 2.0 times.
 """
 
 from __future__ import annotations

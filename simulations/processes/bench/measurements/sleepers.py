@@ -1,7 +1,7 @@
 """Sleepers: CPU and memory of a restart with 100,000 agents that sleep.
 
-Measured: a whole life of a program with one folder. It starts, calls one agent, takes a last epoch, and ends. So work that it
-puts off until after the first reply counts, too.
+Measured: a complete run of a program with ``folder=``. It starts, calls one agent, takes a final epoch, and exits, so
+work deferred until after the first reply counts too. A sleeping agent's state is only in the store.
 
 Reference: the same on an empty folder.
 
@@ -27,25 +27,25 @@ async def run(settings: Settings) -> list[Row]:
     count, cycles = settings.pick((20, 1), (100_000, 3), (100_000, 15))
     with scratch_folder() as folder:
         await _life(folder, count)
-        found = await in_turns({"full": partial(_life, folder), "empty": partial(_first_life)}, cycles)
-    if found["full"][-1][2] != 2 + cycles:
+        results = await in_turns({"full": partial(_life, folder), "empty": partial(_first_life)}, cycles)
+    if results["full"][-1][2] != 2 + cycles:
         raise RuntimeError("the agent that was called has lost its count")
     return [
         row_of(
             NAME,
-            f"{what} of a restart with {count:,} sleepers",
+            f"{resource} of a restart with {count:,} sleepers",
             "full / empty folder",
-            [(full[at], empty[at]) for full, empty in zip(*found.values(), strict=True)],
+            [(full[index], empty[index]) for full, empty in zip(*results.values(), strict=True)],
             bar=1.3,
             against="an empty folder",
             unit=unit,
         )
-        for at, (what, unit) in enumerate((("CPU", "s"), ("memory", "MB")))
+        for index, (resource, unit) in enumerate((("CPU", "s"), ("memory", "MB")))
     ]
 
 
 async def _life(folder: Path, new_agents: int = 0) -> tuple[float, float, int]:
-    """Seconds of CPU, the peak of memory in MB, and the reply."""
+    """Run the program once. Return its CPU seconds, peak memory in MB, and the agent's reply."""
     cpu, peak, reply = (await run_to_end(python_program("sleepers", "folder", new_agents), folder)).split()
     return float(cpu), int(peak) / 1e6, int(reply)
 

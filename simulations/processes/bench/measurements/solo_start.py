@@ -1,6 +1,6 @@
 """Restart of one folder: from ``kill -9`` to the next reply.
 
-Measured: the program of ``call-folder``. It is killed in the middle of calls with ten steps, and started again at once.
+Measured: the program of ``call-folder``, killed during calls with ten steps and restarted immediately.
 
 Reference: the same with DBOS, whose PostgreSQL keeps running.
 
@@ -27,13 +27,17 @@ NAME = "solo-start"
 async def run(settings: Settings) -> list[Row]:
     """Measure some restarts."""
     seconds, cycles = settings.pick((0.05, 1), (0.3, 5), (3.0, 15))
-    async with systems() as each:
+    async with systems() as harness:
         commands = {"Cleancut": python_program("counter", "counter", "folder", "turn")}
         if "DBOS" in settings.peers:
-            commands["DBOS"] = await each.dbos_command(settings.peers["DBOS"])
-        measures = {name: partial(_restart_ms, command, each.folder(), seconds) for name, command in commands.items()}
-        found = await in_turns(measures, cycles)
-    return rows_beside_peers(NAME, "from `kill -9` to the next reply", "ms", found, settings.peers, bars={"DBOS": 0.7})
+            commands["DBOS"] = await harness.dbos_command(settings.peers["DBOS"])
+        measures = {
+            name: partial(_restart_ms, command, harness.folder(), seconds) for name, command in commands.items()
+        }
+        results = await in_turns(measures, cycles)
+    return rows_beside_peers(
+        NAME, "from `kill -9` to the next reply", "ms", results, settings.peers, bars={"DBOS": 0.7}
+    )
 
 
 async def _restart_ms(command: list[object], folder: Path, seconds: float) -> float:

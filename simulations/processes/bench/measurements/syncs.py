@@ -1,6 +1,6 @@
-"""Syncs in a row: how often a call waits for the disk, one time after the other.
+"""Syncs in a row: how many sequential fsyncs a call waits for.
 
-Measured: the median time of calls that follow each other, while each sync takes 100 ms longer.
+Measured: the median latency of consecutive calls, with 100 ms added to each sync.
 
 Reference: those 100 ms. The quotient is rounded to a whole number.
 
@@ -21,13 +21,13 @@ async def run(settings: Settings) -> list[Row]:
     """Count in one folder, and in a cluster of three hosts."""
     sync_ms, seconds, cycles = settings.pick((5, 0.0, 1), (100, 0.5, 3), (200, 3.0, 7))
     rows: list[Row] = []
-    async with systems() as each:
-        if not await each.control_syncs():
+    async with systems() as harness:
+        if not await harness.control_syncs():
             return rows
-        alone = await each.start(python_program("counter", "counter", "folder", "turn"))
-        cluster = await each.cluster({"durability": "turn"})
+        alone = await harness.start(python_program("counter", "counter", "folder", "turn"))
+        cluster = await harness.cluster({"durability": "turn"})
         *_, front = [
-            await each.start(python_program("counter", kind, cluster.folder, "turn"))
+            await harness.start(python_program("counter", kind, cluster.folder, "turn"))
             for kind in ("counter", "middle", "front")
         ]
         for case, caller, steps, bar in (
@@ -35,7 +35,7 @@ async def run(settings: Settings) -> list[Row]:
             (f"a call with {STEPS} steps", alone, STEPS, STEPS + 1),
             ("a call through 3 processes", front, 0, 5),
         ):
-            await each.median_ms(caller, 0, steps=steps)
-            times = [await each.median_ms(caller, seconds, steps=steps, sync_ms=sync_ms) for _ in range(cycles)]
+            await harness.median_ms(caller, 0, steps=steps)
+            times = [await harness.median_ms(caller, seconds, steps=steps, sync_ms=sync_ms) for _ in range(cycles)]
             rows.append(row_alone(NAME, case, "in a row", [round(ms / sync_ms) for ms in times], bar))
     return rows

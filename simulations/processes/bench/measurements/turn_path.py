@@ -1,14 +1,14 @@
-"""Turn path: one message through mailbox, handler with one state write, one send; against a bare asyncio queue hand-off.
+"""Turn path: one message through mailbox, handler, state write and send, compared with an asyncio queue hand-off.
 
-Measured: two agents pass messages of 100 bytes to each other; each handling writes one saved value and sends one message.
-In one process both live in one participant; over WebSocket each has a participant and a socket of its own, and both run
-on this process's loop, so that the CPU time of both sides is counted.
+Measured: two agents exchange messages of 100 bytes; each turn writes one state value and sends one message. In the
+in-process case they share a participant. Over WebSocket each has its own participant and socket, but both run on this
+process's loop, so the CPU time of both sides is counted.
 
-Reference: two tasks and two `asyncio.Queue`s that pass one message to and fro: each hand-off wakes the other task.
+Reference: two tasks that pass one message back and forth through two `asyncio.Queue`s, waking each other every time.
 
-Bound: the turn decodes one Struct (0.3 us), makes a context and a turn (0.6), runs the handler (0.3), encodes message and
-envelope with the check that nothing is lost (1.5), hashes the child's id (0.7), appends and pops deques (0.3): some 4 us.
-A hand-off between tasks is about 2 to 5 us.
+Bound: a turn decodes one Struct (0.3 us), creates a context and a turn (0.6), runs the handler (0.3), encodes the
+message and envelope with a losslessness check (1.5), hashes the new message's id (0.7), and updates deques (0.3):
+about 4 us. A hand-off between tasks takes about 2 to 5 us.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Does the same as `folder_load`, with Bytewax: one worker, and one recovery partition in the working directory."""
+"""The Bytewax side of the ``load`` benchmark: one worker, and one recovery partition in the working directory.
+
+Like `folder_load`, it updates keyed state at a steady rate, and writes timestamps to ``handled`` and ``snapshots``.
+"""
 
 import sys
 import time
@@ -22,7 +25,7 @@ Parcel = tuple[int, bytes]
 
 
 class Clock(StatefulSourcePartition):
-    """Gives the messages that are due. If there are none, Bytewax asks again after a millisecond."""
+    """Emits the messages that are due. If there are none, Bytewax polls again after a millisecond."""
 
     sent = 0
 
@@ -38,20 +41,20 @@ class Clock(StatefulSourcePartition):
         return [(str(number % KEYS), (number, number.to_bytes(100))) for number in range(first, self.sent)]
 
     def snapshot(self) -> int:
-        """The position."""
+        """Record the snapshot's time, and return the source's position."""
         snapshots.append(time.perf_counter() - began)
         return self.sent
 
 
 class Source(FixedPartitionedSource):
-    """Has one partition."""
+    """A source with a single partition."""
 
     def list_parts(self) -> list[str]:
-        """Its name."""
+        """Return the partition's name."""
         return ["clock"]
 
     def build_part(self, *_: object) -> Clock:
-        """Make it."""
+        """Create the partition."""
         return Clock()
 
 
@@ -62,7 +65,7 @@ class Shelf(operators.StatefulBatchLogic):
         self.parcels = parcels or {}
 
     def on_batch(self, batch: list[Parcel]) -> tuple[list[None], bool]:
-        """Keep the parcels, and note the time."""
+        """Store the parcels, and record when each was handled."""
         for number, content in batch:
             self.parcels[number // KEYS % VALUES] = content
             handled[number] = time.perf_counter() - began

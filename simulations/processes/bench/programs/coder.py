@@ -1,8 +1,8 @@
-"""An agent with the workspace ``./work``, beside a hidden git repository.
+"""The ``workspace`` benchmark's program: an agent that edits ``./work``, with a git repository for comparison.
 
-Arguments: files, their mean size, rounds, 1 for git, and 1 to make the workspace a repository itself.
+Arguments: file count, mean file size, rounds, 1 to measure git, and 1 to make the workspace itself a repository.
 
-It prints JSON: seconds of CPU of the saves and of git, the bytes that each round's epoch adds to the store, and its peak of memory.
+Prints JSON: CPU seconds of the saves and of git, the bytes that each round's epoch adds to the store, and peak memory.
 """
 
 import asyncio
@@ -35,7 +35,7 @@ class Edit(msgspec.Struct, frozen=True):
 
 
 def edit(paths: tuple[str, ...]) -> None:
-    """The step."""
+    """Overwrite a kilobyte at a random offset in each file."""
     for path in map(Path, paths):
         with path.open("r+b") as file:
             file.seek(draw.randint(0, path.stat().st_size))
@@ -43,16 +43,16 @@ def edit(paths: tuple[str, ...]) -> None:
 
 
 class Coder(Agent, kind="coder"):
-    """Replies with the seconds of CPU that its step has taken, with the save."""
+    """Replies with the CPU seconds of its step, including the workspace save."""
 
     files = workspace("./work")
 
     @handler
-    async def on_edit(self, ctx: Context, order: Edit) -> float:
-        """Make one step, if there is something to change."""
+    async def on_edit(self, ctx: Context, request: Edit) -> float:
+        """Run one step, if there are files to change."""
         began = time.process_time()
-        if order.paths:
-            await ctx.step(edit, order.paths, repeatable=True)
+        if request.paths:
+            await ctx.step(edit, request.paths, repeatable=True)
         return time.process_time() - began
 
 
@@ -72,7 +72,7 @@ def fill(count: int, size: int) -> list[str]:
 
 
 def git(*commands: str) -> float:
-    """Returns their seconds of CPU."""
+    """Run git commands, and return their CPU seconds."""
     began = sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])
     for command in commands:
         subprocess.run([*GIT, *GIT_SETTINGS, *command.split()], check=True)  # noqa: S603 - fixed words
@@ -85,8 +85,8 @@ def stored() -> dict[Path, int]:
 
 
 async def main(count: int, size: int, rounds: int, with_git: int, is_repository: int) -> dict[str, Any]:
-    """The first round takes the files in."""
-    found: dict[str, Any] = {"step": [], "turn": [], "epoch": [], "stored": [], "git": []}
+    """Measure each round. The first one only saves the initial files."""
+    results: dict[str, Any] = {"step": [], "turn": [], "epoch": [], "stored": [], "git": []}
     async with Participant(hosts=[Coder], folder="data") as host:
         api = Session(given=Given(folder=Path("data"), timeout=600)).client
         await asyncio.to_thread(api.call, "PUT", "policy", body={"kind": "manual", "pause_ms": 0})
@@ -99,18 +99,18 @@ async def main(count: int, size: int, rounds: int, with_git: int, is_repository:
         if with_git:
             git("init -q")
         for number in range(1 + rounds):
-            order = Edit(tuple(draw.sample(paths, min(3, count) if number else 0)))
+            request = Edit(tuple(draw.sample(paths, min(3, count) if number else 0)))
             before, began = stored(), time.process_time()
-            found["step"].append(await host.call("coder/one", order, answer=float, timeout=None))
-            found["turn"].append(time.process_time() - began)
+            results["step"].append(await host.call("coder/one", request, answer=float, timeout=None))
+            results["turn"].append(time.process_time() - began)
             epoch = await asyncio.to_thread(api.call, "POST", "epochs", body={"wait": True})
             if epoch["state"] != "committed":
                 raise RuntimeError(f"an epoch has not committed: {epoch}")
-            found["epoch"].append(time.process_time() - began - found["turn"][-1])
-            found["stored"].append(sum(size for path, size in stored().items() if path not in before))
+            results["epoch"].append(time.process_time() - began - results["turn"][-1])
+            results["stored"].append(sum(size for path, size in stored().items() if path not in before))
             if with_git:
-                found["git"].append(await asyncio.to_thread(git, "add -A", "commit -q -m x"))
-    return found
+                results["git"].append(await asyncio.to_thread(git, "add -A", "commit -q -m x"))
+    return results
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
-"""Hosts one kind of counters, and calls them as `orders` says. Arguments: the kind, the folder, the durability, and perhaps the log.
+"""Hosts counter agents, and makes timed calls to them as requested on standard input.
 
-Without a folder, the log's database has everything.
+Arguments: agent kind, folder, durability, and optionally a log URL. With an empty folder, the URL is ``database=``.
 """
 
 import asyncio
@@ -16,13 +16,13 @@ from .orders import serve
 
 @dataclass
 class Add:
-    """Asks for so many steps, and then for the next count."""
+    """Requests `steps` no-op steps, followed by an increment."""
 
     steps: int
 
 
 async def nothing(number: int) -> int:
-    """A step."""
+    """A no-op step."""
     return number
 
 
@@ -33,7 +33,7 @@ class Counter(Agent, kind="counter"):
 
     @handler
     async def on_add(self, ctx: Context, add: Add) -> int:
-        """Make the steps, and count."""
+        """Run the steps, and return the incremented count."""
         for number in range(add.steps):
             await ctx.step(nothing, number, repeatable=True)
         self.count += 1
@@ -61,10 +61,10 @@ class Front(Agent, kind="front"):
 async def main(kind: str, folder: str, durability: str, log: str = "") -> None:
     """Run until the input ends."""
     hosted = {"counter": Counter, "middle": Middle, "front": Front}[kind]
-    place: dict[str, Any] = {"id": kind, "folder": folder, "log": log}
+    settings: dict[str, Any] = {"id": kind, "folder": folder, "log": log}
     if not folder:
-        place = {"id": f"{kind}-{os.getpid()}", "database": log}
-    async with Participant(hosts=[hosted], durability="turn" if durability == "turn" else "epoch", **place) as host:
+        settings = {"id": f"{kind}-{os.getpid()}", "database": log}
+    async with Participant(hosts=[hosted], durability="turn" if durability == "turn" else "epoch", **settings) as host:
         await host.wait_member()
         await serve(lambda key, steps, token: host.call(f"{kind}/{key}", Add(steps), token=token, answer=int))
 

@@ -1,5 +1,8 @@
 # mypy: disable-error-code="import-not-found, misc, untyped-decorator"
-"""A call as a workflow of DBOS. That has no keyed state, so the caller hands in the count. Argument: the database's URL."""
+"""The counter benchmark as a DBOS workflow. Argument: the database URL.
+
+DBOS has no keyed state, so the caller passes in the count.
+"""
 
 import sys
 
@@ -10,20 +13,20 @@ from .orders import counts, serve_blocking
 
 @DBOS.step()
 def nothing(number: int) -> int:
-    """A step."""
+    """A no-op step."""
     return number
 
 
 @DBOS.workflow()
 def add(count: int, steps: int) -> int:
-    """Make the steps, and count."""
+    """Run the steps, and return the incremented count."""
     for number in range(steps):
         nothing(number)
     return count + 1
 
 
 def call(key: str, steps: int, token: str) -> int:
-    """Run one workflow, whose id is the token."""
+    """Run one workflow, using the idempotency key as its id."""
     with SetWorkflowID(token):
         return int(add(counts.get(key, 0), steps))
 

@@ -1,6 +1,6 @@
 """Handles messages at a steady rate while it takes epochs. Each message replaces 100 bytes of an agent's state.
 
-Arguments: agents, values of each, messages a second, messages in all, and milliseconds between epochs.
+Arguments: agent count, values per agent, messages per second, total messages, and milliseconds between epochs.
 It writes two files of doubles, in seconds since the first message was due: ``handled`` and ``snapshots``.
 It prints the seconds of CPU from the first message to the last.
 """
@@ -35,7 +35,7 @@ class Shelf(Agent, kind="shelf", history=False):
 
     @handler
     async def on_parcel(self, ctx: Context, parcel: Parcel) -> None:
-        """Keep the parcel, and note the time."""
+        """Store the parcel, and record when it was handled."""
         self.parcels[parcel.number // KEYS % VALUES] = parcel.content
         if parcel.number % EPOCH_EVERY == 0:
             ctx.request_epoch("the interval is over")
@@ -43,18 +43,18 @@ class Shelf(Agent, kind="shelf", history=False):
 
 
 async def note_epochs(participant: Participant) -> None:
-    """Note the time of each commit."""
+    """Record the time of each epoch commit."""
     async for event in participant.events():
         if isinstance(event, EpochCommitted):
             snapshots.append(time.perf_counter())
 
 
 async def main() -> float:
-    """Give the agents what is due, every millisecond. Returns the time at which that began."""
+    """Ingest the messages that are due every millisecond. Return the start time."""
     shelves = [Shelf(str(key)) for key in range(KEYS)]
     names = [shelf.id for shelf in shelves]
     async with Participant(*shelves, folder="folder", durability="epoch") as participant:
-        noting = asyncio.create_task(note_epochs(participant))
+        recorder = asyncio.create_task(note_epochs(participant))
         began, cpu, sent = time.perf_counter(), time.process_time(), 0
         while sent < COUNT:
             await asyncio.sleep(0.001)
@@ -63,11 +63,11 @@ async def main() -> float:
                 participant.ingest_nowait(names[number % KEYS], Parcel(number, number.to_bytes(100)))
         await participant.wait_idle()
         sys.stdout.write(f"{time.process_time() - cpu}\n")
-    await noting
+    await recorder
     return began
 
 
 if __name__ == "__main__":
     start = asyncio.run(main())
     for name, times in (("handled", handled), ("snapshots", snapshots)):
-        Path(name).write_bytes(array("d", (each - start for each in times)))
+        Path(name).write_bytes(array("d", (timestamp - start for timestamp in times)))

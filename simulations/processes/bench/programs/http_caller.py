@@ -1,6 +1,6 @@
-"""The one client of all servers: HTTP/1.1, with a kept connection for each key. Arguments: the system, its port, and a token.
+"""The HTTP/1.1 client used for every benchmarked system, with one persistent connection per key.
 
-It is written on bare sockets, because it shares the cores with what it measures.
+Arguments: the system, its port, and an access token. It uses raw streams, because it shares CPUs with the servers.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""A call as a run of a LangGraph graph, with a thread for each key. A step is a superstep, which SQLite has before the next."""
+"""The counter benchmark in LangGraph, with a thread per key. Each superstep is saved to SQLite before the next."""
 
 import sqlite3
 from typing import TypedDict
@@ -17,12 +17,12 @@ class State(TypedDict, total=False):
 
 
 def work(state: State) -> State:
-    """Make a step. The last one also counts."""
+    """Run one step. The last one also increments the count."""
     return {"steps": state["steps"] - 1, "count": state.get("count", 0) + (state["steps"] <= 1)}
 
 
 def call(key: str, steps: int, _token: str) -> int:
-    """Run the graph once. LangGraph has no tokens."""
+    """Run the graph once. LangGraph has no idempotency keys."""
     return int(graph.invoke({"steps": steps}, {"configurable": {"thread_id": key}}, durability="sync")["count"])
 
 

@@ -1,7 +1,7 @@
-"""How every program makes its calls and times them.
+"""The load generator shared by all benchmark programs: makes calls and times them.
 
-A line "steps clients seconds" on standard input is an order. Each client has a key of its own, and makes one call after the other.
-A call makes so many steps, adds one to the key's count, and returns the count. The answer is a line of JSON.
+Each line "steps clients seconds" on standard input requests one measurement, and is answered with a line of JSON. Each
+client makes sequential calls on its own key. A call runs `steps` steps, increments the key's count, and returns it.
 """
 
 import asyncio
@@ -27,16 +27,17 @@ class Order:
         self._took: list[float] = []
 
     def tokens(self) -> Iterator[str]:
-        """A new token for each call of one client, and at least one. The time until the next one is asked for is noted."""
+        """Yield an idempotency key per call until time is up, at least once. Time each call across the yield."""
         while True:
             token, began = os.urandom(12).hex(), time.perf_counter()
             yield token
-            self._took.append((ended := time.perf_counter()) - began)
+            ended = time.perf_counter()
+            self._took.append(ended - began)
             if ended - self._began >= self._seconds:
                 return
 
     def answer(self) -> None:
-        """Tell the benchmark."""
+        """Print the timings as JSON."""
         say(json.dumps({"took": self._took, "seconds": time.perf_counter() - self._began}))
 
 
@@ -54,29 +55,30 @@ def check(key: str, count: int) -> None:
 
 
 async def serve(call: Callable[[str, int, str], Awaitable[int]]) -> None:
-    """Carry out orders with ``call(key, steps, token)`` until the input ends."""
+    """Run the requested measurements with ``call(key, steps, idempotency_key)`` until standard input closes."""
 
-    async def client(order: Order, key: str) -> None:
-        for token in order.tokens():
-            check(key, await call(key, order.steps, token))
+    async def client(measurement: Order, key: str) -> None:
+        for token in measurement.tokens():
+            check(key, await call(key, measurement.steps, token))
 
     say("ready")
     while line := await asyncio.to_thread(sys.stdin.readline):
-        order = Order(line)
-        await asyncio.gather(*(client(order, key) for key in order.keys))
-        order.answer()
+        measurement = Order(line)
+        await asyncio.gather(*(client(measurement, key) for key in measurement.keys))
+        measurement.answer()
 
 
 def serve_blocking(call: Callable[[str, int, str], int]) -> None:
-    """The same for a function that blocks. Each client has a thread, and a single one pays for no hand-off to it."""
+    """Like `serve`, for a blocking function. Each client gets a thread; a single client runs on the main thread."""
 
-    def client(order: Order, key: str) -> None:
-        for token in order.tokens():
-            check(key, call(key, order.steps, token))
+    def client(measurement: Order, key: str) -> None:
+        for token in measurement.tokens():
+            check(key, call(key, measurement.steps, token))
 
     say("ready")
     for line in sys.stdin:
-        order = Order(line)
-        with ThreadPoolExecutor(len(order.keys)) as pool:
-            list((pool.map if order.keys[1:] else map)(partial(client, order), order.keys))
-        order.answer()
+        measurement = Order(line)
+        with ThreadPoolExecutor(len(measurement.keys)) as pool:
+            map_clients = pool.map if len(measurement.keys) > 1 else map
+            list(map_clients(partial(client, measurement), measurement.keys))
+        measurement.answer()

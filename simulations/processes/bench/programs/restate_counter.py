@@ -12,7 +12,7 @@ counter = restate.VirtualObject("counter")
 
 @counter.handler()
 async def add(ctx: restate.ObjectContext, _steps: int) -> int:
-    """Count."""
+    """Return the incremented count."""
     count: int = (await ctx.get("count") or 0) + 1
     ctx.set("count", count)
     return count

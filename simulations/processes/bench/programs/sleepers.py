@@ -1,6 +1,6 @@
-"""Gives one message to each of so many counters, calls one, and ends in order. Arguments: the folder, and their number.
+"""Creates COUNT counter agents, calls one of them, and shuts down gracefully. Arguments: FOLDER COUNT.
 
-It prints its seconds of CPU, its peak of memory in bytes, and the reply.
+Prints its CPU seconds, its peak memory in bytes, and the reply.
 """
 
 import asyncio
@@ -30,6 +30,6 @@ async def main(folder: str, count: int) -> int:
 
 if __name__ == "__main__":
     counted = asyncio.run(main(sys.argv[1], int(sys.argv[2])))
-    # The peak that getrusage gives begins with that of the parent.
+    # getrusage is unsuitable here: its peak is inherited from the parent process.
     peak_kb = Path("/proc/self/status").read_text(encoding="utf-8").partition("VmHWM:")[2].split()[0]
     say(f"{time.process_time()} {1024 * int(peak_kb)} {counted}")

@@ -24,13 +24,13 @@ class Counter:
 
     @workflow.update
     def add(self, _steps: int) -> int:
-        """Count."""
+        """Return the incremented count."""
         self.count += 1
         return self.count
 
 
 async def main(port: str, keys: str) -> None:
-    """Begin the workflows, and work until the process is killed."""
+    """Start the workflows, and run the worker until the process is killed."""
     client = await Client.connect(f"127.0.0.1:{port}")
     for number in range(int(keys)):
         await client.start_workflow(Counter.run, id=f"k{number}", task_queue="bench")

@@ -1,1 +1,1 @@
-"""A run with ``--routine``: real workers and PostgreSQL on loopback, under load, with only routine operations (P16)."""
+"""The ``--routine`` run: real workers and PostgreSQL under load, where no routine operation may need an operator."""

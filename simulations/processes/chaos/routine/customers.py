@@ -1,4 +1,4 @@
-"""The load, and what must follow from it: each reply tells which payments and records are due."""
+"""Generates orders for the routine chaos run, and derives the expected payments and records from the replies."""
 
 from __future__ import annotations
 
@@ -49,10 +49,10 @@ class Expected:
             self.payments[f"{order.name}/{payment}"] += 1
 
 
-def differences(what: str, expected: Counter[str], found: Counter[str]) -> list[str]:
+def differences(label: str, expected: Counter[str], actual: Counter[str]) -> list[str]:
     """Describe what is missing, and what is there too often or should not be there at all."""
-    wrong = {"missing": expected - found, "repeated or wrong": found - expected}
-    return [f"{len(names)} {what} {how}: {some(sorted(names))}" for how, names in wrong.items() if names]
+    wrong = {"missing": expected - actual, "repeated or wrong": actual - expected}
+    return [f"{len(names)} {label} {problem}: {some(sorted(names))}" for problem, names in wrong.items() if names]
 
 
 class Customers:
@@ -99,11 +99,11 @@ class Customers:
         due = self.expected.records[kind].copy()
         deadline = time.monotonic() + STALLED_SECONDS
         while True:
-            found: Counter[str] = Counter()
+            records: Counter[str] = Counter()
             for number in range(CUSTOMERS):
-                found.update(await self._client.call(f"{kind}/{number}", ShowRecords(), timeout=STALLED_SECONDS))
-            if due <= found or time.monotonic() > deadline:
-                return found
+                records.update(await self._client.call(f"{kind}/{number}", ShowRecords(), timeout=STALLED_SECONDS))
+            if due <= records or time.monotonic() > deadline:
+                return records
             await asyncio.sleep(_POLL_SECONDS)
 
     def take_longest_wait(self) -> float:
