@@ -1,4 +1,4 @@
-"""``make docs``: write the pages of `docs/reference/` that come from the code, the OpenAPI document, and the pictures of `docs/strategies/`."""
+"""``make docs``: generates the reference pages, the OpenAPI document and the diagrams in `docs/strategies/`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ PAGES: Final[dict[str, Callable[[], str]]] = {
     "python.md": python_api.page,
     "settings.md": settings.page,
 }
-"""Name of the file -> what makes its text."""
+"""File name -> the function that renders the page."""
 OPENAPI: Final = FOLDER.parents[1] / "coordinator" / "runtime" / "api" / "openapi.json"
 
 

@@ -1,6 +1,7 @@
-"""What the API answers with: JSON schemas of its documents, as the functions and classes that make them say.
+"""Derives JSON schemas for the HTTP API's responses from the code that builds them.
 
-A function's document is its largest outer dictionary. The comment behind a key, or above it, says what the key means.
+A *document* is a JSON object in a response, and its *maker* is the Struct or function that defines it. For a function,
+the schema comes from its largest outermost dict literal. A comment after or above a key becomes the key's description.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ SCHEMAS: Final = "#/components/schemas/"
 NULL: Final[Schema] = {"type": "null"}
 JSON_VALUE: Final[Schema] = {
     "title": "JSON value",
-    "description": "Whatever a program's own types make of it, such as a message's fields or a step's result.",
+    "description": "Any JSON that the application's own types encode to, such as a message or a step's result.",
     "type": ["object", "array", "string", "number", "boolean", "null"],
 }
 _PLAIN: Final = {bool: "boolean", int: "integer", float: "number", str: "string", NoneType: "null", dict: "object"}
@@ -63,27 +64,27 @@ TITLES: Final = {
     "reader.shown_question": "open question",
     "reader.shown_output": "held output",
 }
-"""What people call a document; others are called as what makes them."""
+"""``module.maker`` -> document title, from which the public schema name is derived. The default is the maker's name."""
 
 
 class Answers:
-    """All documents that the routes name."""
+    """Collects the documents that routes refer to, and builds their schemas."""
 
     def __init__(self) -> None:
         self._makers: dict[str, Any] = {}
 
     def linked(self, text: str, module: dict[str, Any]) -> str:
-        """A text in which each name of a function or class that makes a document is a link to that document.
+        """Replace each backticked maker name in a docstring with a link to its document.
 
         Args:
-            text: Names are dotted paths from the module or from a package on: `views.epoch_short`.
-            module: The globals of the function whose text it is.
+            text: The docstring. Names are dotted paths, absolute or relative to the module: `views.epoch_short`.
+            module: The globals of the function that has the docstring.
         """
 
-        def link(found: re.Match[str]) -> str:
-            maker = named(found[1], module)
-            is_key = "." not in found[1] and text.startswith(":", found.end())
-            return found[0] if maker is None or is_key else f"[{self._title(maker)}](#{anchor(self._title(maker))})"
+        def link(match: re.Match[str]) -> str:
+            maker = named(match[1], module)
+            is_key = "." not in match[1] and text.startswith(":", match.end())
+            return match[0] if maker is None or is_key else f"[{self._title(maker)}](#{anchor(self._title(maker))})"
 
         return re.sub(r"`([A-Za-z_.]+)`", link, text)
 
@@ -94,14 +95,14 @@ class Answers:
         return title
 
     def reference(self, maker: Any) -> Schema:  # noqa: ANN401 - a function or class
-        """The schema that names its document."""
+        """Register the maker's document, and return a ``$ref`` to it."""
         return {"$ref": SCHEMAS + _key(self._title(maker))}
 
     def schemas(self) -> dict[str, Schema]:
-        """Of each document. One that another one names comes in, too."""
+        """Return the schemas of all registered documents, and of those that they refer to."""
         done: dict[str, Schema] = {}
-        while left := sorted(self._makers.keys() - done.keys()):
-            for title in left:
+        while pending := sorted(self._makers.keys() - done.keys()):
+            for title in pending:
                 maker = self._makers[title]
                 schema = self._of_class(maker) if inspect.isclass(maker) else self._of_function(maker)
                 done[title] = {"title": title, "description": plain(sections(maker)[0].partition("\n\n")[0]), **schema}
@@ -122,20 +123,20 @@ class Answers:
         return _with({"type": "object", "properties": properties}, "required", required)
 
     def _of_function(self, maker: FunctionType) -> Schema:
-        found = [node for node in ast.walk(parsed(maker)) if isinstance(node, ast.Dict)]
-        inner = {each for node in found for value in node.values for each in ast.walk(value)}
-        found = [node for node in found if node not in inner]
-        return self.of_value(max(found, key=lambda node: len(node.keys)), Scope(maker), _comments(maker))
+        literals = [node for node in ast.walk(parsed(maker)) if isinstance(node, ast.Dict)]
+        inner = {child for node in literals for value in node.values for child in ast.walk(value)}
+        literals = [node for node in literals if node not in inner]
+        return self.of_value(max(literals, key=lambda node: len(node.keys)), Scope(maker), _comments(maker))
 
     def of_type(self, kind: Any) -> Schema:  # noqa: ANN401 - a type
-        """The schema of a type's JSON. What is not known allows anything."""
+        """Return the JSON schema of a type. An unknown type gets the empty schema, which allows anything."""
         origin, parts = get_origin(kind) or kind, get_args(kind)
         if len(members(kind)) > 1:
-            return any_of(*(self.of_type(each) for each in members(kind) if each is not msgspec.UnsetType))
+            return any_of(*(self.of_type(member) for member in members(kind) if member is not msgspec.UnsetType))
         if origin is Annotated or hasattr(kind, "__supertype__"):
             return self.of_type(parts[0] if parts else kind.__supertype__)
         if origin is Literal or (inspect.isclass(kind) and issubclass(kind, Enum)):
-            values = list(parts) or [each.value for each in kind]
+            values = list(parts) or [member.value for member in kind]
             return self.of_type(type(values[0])) | {"enum": values}
         if is_map(kind):
             return _with({"type": "object"}, "additionalProperties", self.of_type((*parts, int)[1]))
@@ -144,7 +145,7 @@ class Answers:
         if origin in {object, msgspec.Raw}:
             return {"$ref": f"{SCHEMAS}JsonValue"}
         if is_typeddict(origin):
-            properties = {name: self.of_type(each) for name, each in get_type_hints(origin).items()}
+            properties = {name: self.of_type(hint) for name, hint in get_type_hints(origin).items()}
             return {"type": "object", "properties": properties, "required": sorted(vars(origin)["__required_keys__"])}
         if origin in _PLAIN:
             return {"type": _PLAIN[origin]}
@@ -155,7 +156,7 @@ class Answers:
         return {}
 
     def of_value(self, node: ast.AST, scope: Scope, comments: dict[int, str], *, alone: bool = False) -> Schema:
-        """The schema of an expression. `alone`: it is the whole value of a key."""
+        """Return the schema of an expression. `alone` means that it is the entire value of a dict key."""
         match node:
             case ast.Dict():
                 return self._of_dict(node, scope, comments)
@@ -169,10 +170,10 @@ class Answers:
                 return _with({"type": "array"}, "items", self.of_value(ast.Call(function, [], []), scope, comments))
             case ast.Subscript(value=ast.ListComp() as rows, slice=ast.Slice()):
                 return self.of_value(rows, scope, comments)
-            case ast.IfExp(body=one, orelse=ast.List(elts=[])):
-                return self.of_value(one, scope, comments)
-            case ast.IfExp(body=one, orelse=other):
-                return any_of(self.of_value(one, scope, comments), self.of_value(other, scope, comments))
+            case ast.IfExp(body=if_true, orelse=ast.List(elts=[])):
+                return self.of_value(if_true, scope, comments)
+            case ast.IfExp(body=if_true, orelse=if_false):
+                return any_of(self.of_value(if_true, scope, comments), self.of_value(if_false, scope, comments))
             case ast.Call(func=function) if _makes_document(called := scope.called(function)):
                 return any_of(self.reference(called), *[NULL] * (NoneType in members(result(called))))
             case ast.Call(func=function) if getattr(scope.called(function), "__annotations__", {}).get("return") in {
@@ -196,19 +197,24 @@ class Answers:
 
 
 def any_of(*schemas: Schema) -> Schema:
-    """A schema that allows what one of these does."""
-    flat = [one for each in schemas for one in each.get("anyOf", [each])]
-    found = sorted((each for at, each in enumerate(flat) if each not in flat[:at]), key=NULL.__eq__)
-    return {} if {} in found else found[0] if len(found) == 1 else {"anyOf": found}
+    """Return the union of the schemas, flattened and without duplicates, with null last."""
+    flat = [option for schema in schemas for option in schema.get("anyOf", [schema])]
+    options = sorted((option for index, option in enumerate(flat) if option not in flat[:index]), key=NULL.__eq__)
+    if {} in options:
+        return {}
+    return options[0] if len(options) == 1 else {"anyOf": options}
 
 
 def untyped(part: object) -> Iterator[tuple[Schema, str]]:
-    """Each key in a part of a document whose type is not wholly known, with the properties that hold it."""
+    """Yield ``(properties, key)`` for each property under `part` whose type is not fully known."""
     if isinstance(part, dict):
         properties = part.get("properties", {})
-        yield from ((properties, name) for name, each in list(properties.items()) if not _is_typed(each))
-    for each in part.values() if isinstance(part, dict) else part if isinstance(part, list) else ():
-        yield from untyped(each)
+        yield from ((properties, name) for name, schema in list(properties.items()) if not _is_typed(schema))
+        for child in part.values():
+            yield from untyped(child)
+    elif isinstance(part, list):
+        for child in part:
+            yield from untyped(child)
 
 
 def _is_typed(schema: Schema) -> bool:
@@ -222,7 +228,7 @@ def _is_typed(schema: Schema) -> bool:
 
 
 def saying(schema: Schema, text: str) -> Schema:
-    """A schema with its description, if there is one."""
+    """Return the schema with `text` as its description, unless `text` is empty."""
     return _with(schema, "description", text)
 
 
@@ -235,7 +241,7 @@ def _key(title: str) -> str:
 
 
 def _comments(function: FunctionType) -> dict[int, str]:
-    """By line. One that has a line for itself is of the next one."""
+    """Map line numbers to comments. A comment on a line of its own belongs to the next line."""
     return {
         token.start[0] + token.line.lstrip().startswith("#"): token.string.removeprefix("# ").partition("  # ")[0]
         for token in tokenize.generate_tokens(io.StringIO(dedent(inspect.getsource(function))).readline)
@@ -252,12 +258,12 @@ def _makes_document(called: object) -> bool:
 
 
 def named(path: str, module: dict[str, Any]) -> Any:  # noqa: ANN401 - a function, a class or None
-    """What a dotted path names."""
+    """Resolve a dotted path to a function or class, or return None."""
     first, *rest = path.split(".")
-    found = module.get(first)
-    for length in range(len(rest), 0, -1) if found is None else ():
+    target = module.get(first)
+    for length in range(len(rest), 0, -1) if target is None else ():
         with suppress(ImportError):
-            found, rest = import_module(".".join([first, *rest[: length - 1]])), rest[length - 1 :]
+            target, rest = import_module(".".join([first, *rest[: length - 1]])), rest[length - 1 :]
             break
-    found = reduce(lambda owner, name: getattr(owner, name, None), rest, found)
-    return found if inspect.isfunction(found) or inspect.isclass(found) else None
+    target = reduce(lambda owner, name: getattr(owner, name, None), rest, target)
+    return target if inspect.isfunction(target) or inspect.isclass(target) else None

@@ -1,4 +1,4 @@
-"""`docs/reference/command.md`: every command of ``cleancut`` with its flags, as the command itself declares them."""
+"""Generates `docs/reference/command.md` from the click declarations of all ``cleancut`` commands."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 HEAD: Final = """# The command `cleancut`
 
-`cleancut COMMAND --help` says the same. With `--json` a command prints one JSON document and nothing else.
+`cleancut COMMAND --help` shows the same text. With `--json` a command prints one JSON document and nothing else.
 
 """
 SHARED: Final = "Options of commands that look at a cluster"
@@ -34,21 +34,21 @@ EXITS: Final = {
 
 
 def page() -> str:
-    """The page."""
-    around: Any = cluster_options(click.Command(""))
-    shared = {str(option.name): option for option in reversed(around.params)}
+    """Render the page as Markdown."""
+    placeholder: Any = cluster_options(click.Command(""))
+    shared = {str(option.name): option for option in reversed(placeholder.params)}
     commands = list(_all(root, click.Context(root, info_name="cleancut")))
     parts = [MADE, HEAD]
     parts += [table(("command", "what it does"), (_listed(path, command) for path, command, _ in commands))]
     parts += ["\n## Exit codes\n\n", table(("code", "meaning"), ((str(int(e)), EXITS[e]) for e in Exit))]
     parts += ["\n`cleancut simulate` has [codes of its own](#cleancut-simulate).\n"]
-    parts += [f"\n## {SHARED}\n\nThey may stand before the command or after it.\n"]
+    parts += [f"\n## {SHARED}\n\nThey may come before or after the command.\n"]
     parts += [_options(list(shared.values()), click.Context(click.Command("cleancut")))]
     for path, command, context in commands:
-        looks = shared.keys() <= {each.name for each in command.params}
-        own = [each for each in command.params if not looks or each.name not in shared]
+        has_shared = shared.keys() <= {option.name for option in command.params}
+        own = [option for option in command.params if not has_shared or option.name not in shared]
         parts += [f"\n## {path}\n\n", _usage(command, context), _help(command), _options(own, context)]
-        if looks:
+        if has_shared:
             parts.append(f"\nAlso the [{SHARED.lower()}](#{SHARED.lower().replace(' ', '-')}).\n")
     return re.sub(r"\n{3,}", "\n\n", "".join(parts))
 
@@ -74,7 +74,7 @@ def _usage(command: click.Command, context: click.Context) -> str:
 
 
 def _help(command: click.Command) -> str:
-    """Its help as Markdown: what is set apart there is a block here."""
+    """Render the command's help as Markdown. Paragraphs that click does not rewrap become code blocks."""
     parts = []
     for paragraph in inspect.cleandoc(command.help or "").split("\n\n"):
         if paragraph.startswith("\b"):
@@ -89,8 +89,8 @@ def _help(command: click.Command) -> str:
 
 def _options(options: list[click.Parameter], context: click.Context) -> str:
     rows = []
-    for each in options:
-        record = each.get_help_record(context)
+    for option in options:
+        record = option.get_help_record(context)
         if record is not None and record[1]:
             rows.append((f"`{record[0]}`", " ".join(record[1].split())))
     return "\n" + table(("option", "what it does"), rows)

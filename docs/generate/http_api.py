@@ -1,4 +1,4 @@
-"""`docs/reference/http-api.md`, written from the OpenAPI document alone."""
+"""Generates `docs/reference/http-api.md` from the OpenAPI document."""
 
 from __future__ import annotations
 
@@ -13,18 +13,22 @@ if TYPE_CHECKING:
 
 HEAD: Final = """# HTTP API
 
-Every coordinator answers every request. One that does not lead passes on what only the leader can do. The header `Cleancut-Leader` of an answer
-is 1 if the coordinator that gave it leads.
+Any coordinator accepts any request. A follower forwards the requests that only the leader can handle.
+The response header `Cleancut-Leader` is 1 if the responding coordinator is the leader.
 
-An agent's host answers the routes for its input, replies and streams by itself, and sooner: see [Straight to the host](clients.md#straight-to-the-host).
-Its answers have the header `Cleancut-Host`.
+An agent's host also serves the routes for its input, replies and streams, with lower latency: see
+[Straight to the host](clients.md#straight-to-the-host). Its responses have the header `Cleancut-Host`.
 
-- **OpenAPI:** this page is written from an OpenAPI 3.1 document. `GET /v1/openapi.json` serves it, and `cleancut openapi` prints it.
-- **Token:** `Authorization: Bearer TOKEN`. `cleancut keys token ROLE` prints one. [Tokens](security.md#tokens) says what each role may do.
-- **Bodies and answers** are JSON. `_ms` at the end of a name means milliseconds; instants count from 1970. An unknown key in a body is an error.
+- **OpenAPI:** this page is generated from an OpenAPI 3.1 document. `GET /v1/openapi.json` serves it, and
+  `cleancut openapi` prints it.
+- **Access token:** `Authorization: Bearer TOKEN`. `cleancut keys token ROLE` prints one.
+  [Tokens](security.md#tokens) lists what each role may do.
+- **Request and response bodies** are JSON. The suffix `_ms` means milliseconds; timestamps count from 1970.
+  An unknown key in a request body is an error.
 - **`{agent}`** is `kind/name`.
-- **`{epoch}`** is a number, `latest` for the newest committed epoch, or the name of a savepoint. To restore also `start`: before the first epoch.
-- **Errors** have one form: `{"error": {"code": ..., "message": ..., "hint": ...}}`. Programs test the code.
+- **`{epoch}`** is a number, `latest` for the newest committed epoch, or the name of a savepoint.
+  A restore also accepts `start`, the state before the first epoch.
+- **Errors** have one form: `{"error": {"code": ..., "message": ..., "hint": ...}}`. Programs should match on the code.
 
 <!-- test: shop -->
 
@@ -38,32 +42,38 @@ $ curl -sS http://127.0.0.1:7400/v1/policy -H "Authorization: Bearer $(cleancut 
 ERRORS: Final = """
 ## Errors
 
-`...` stands for names and numbers. What is listed at no route can come from every one.
+`...` stands for names and numbers. An error that no route lists can come from any route.
 
 """
 
 
 def page() -> str:
-    """The page."""
-    whole = document()
+    """Render the page as Markdown."""
+    spec = document()
     routes = {
-        f"{method.upper()} {path}": each for path, item in whole["paths"].items() for method, each in item.items()
+        f"{method.upper()} {path}": operation
+        for path, item in spec["paths"].items()
+        for method, operation in item.items()
     }
-    index = ((f"[`{title}`](#{anchor(title)})", _roles(each), each["summary"]) for title, each in routes.items())
+    index = (
+        (f"[`{title}`](#{anchor(title)})", _roles(operation), operation["summary"])
+        for title, operation in routes.items()
+    )
     errors = (
-        (f"`{code}`", *(" / ".join(map(str, part)) for part in each.values()))
-        for code, each in whole["x-errors"].items()
+        (f"`{code}`", *(" / ".join(map(str, part)) for part in error.values()))
+        for code, error in spec["x-errors"].items()
     )
     parts = [
         MADE,
         HEAD,
         table(("route", "role", "what it does"), index),
         "\n## Routes\n",
-        *(_route(title, each) for title, each in routes.items()),
+        *(_route(title, operation) for title, operation in routes.items()),
         "\n## Answers\n",
         *(
-            f"\n### {each['title']}\n\n{each['description']}\n\n{table(('key', 'type', 'what it is'), _rows(each))}"
-            for each in sorted(whole["components"]["schemas"].values(), key=lambda each: each["title"])
+            f"\n### {schema['title']}\n\n{schema['description']}\n\n"
+            f"{table(('key', 'type', 'what it is'), _rows(schema))}"
+            for schema in sorted(spec["components"]["schemas"].values(), key=lambda schema: schema["title"])
         ),
         ERRORS,
         table(("code", "status", "message", "what to do"), errors),
@@ -76,16 +86,16 @@ def _roles(operation: dict[str, Any]) -> str:
 
 
 def _route(title: str, operation: dict[str, Any]) -> str:
-    says = f"{operation['summary']} {operation.get('description', '')}".strip()
-    query = [each for each in operation.get("parameters", ()) if each["in"] == "query"]
+    description = f"{operation['summary']} {operation.get('description', '')}".strip()
+    query = [parameter for parameter in operation.get("parameters", ()) if parameter["in"] == "query"]
     body = operation["requestBody"]["content"][JSON]["schema"] if "requestBody" in operation else {}
     codes = ", ".join(f"`{code}`" for code in operation.get("x-errors", ()))
     parts = (
         f"\n### {title}\n",
-        f"{says} *Role: {_roles(operation)}.*\n",
+        f"{description} *Role: {_roles(operation)}.*\n",
         table(
             ("query", "type", "what it is"),
-            ((f"`{each['name']}`", _type(each["schema"]), each["description"]) for each in query),
+            ((f"`{parameter['name']}`", _type(parameter["schema"]), parameter["description"]) for parameter in query),
         ),
         table(
             ("body", "type", "what it is"),
@@ -101,14 +111,14 @@ def _route(title: str, operation: dict[str, Any]) -> str:
 
 
 def _rows(schema: Schema, prefix: str = "") -> Iterator[tuple[str, str, str]]:
-    """The keys of an object, and of those in it that have no name."""
-    for each in schema.get("allOf", ()):
-        yield f"`{prefix}*`", "", f"all of {_type(each)}"
-    for name, each in schema.get("properties", {}).items():
-        yield f"`{prefix}{name}`", _type(each), each.get("description", "")
-        yield from _rows(each, f"{prefix}{name}.")
-    for each in (*schema.get("anyOf", ()), schema.get("items"), schema.get("additionalProperties")):
-        yield from _rows(each, prefix) if each else ()
+    """Yield a table row for each key of an object, including the keys of inline nested objects."""
+    for child in schema.get("allOf", ()):
+        yield f"`{prefix}*`", "", f"all of {_type(child)}"
+    for name, child in schema.get("properties", {}).items():
+        yield f"`{prefix}{name}`", _type(child), child.get("description", "")
+        yield from _rows(child, f"{prefix}{name}.")
+    for child in (*schema.get("anyOf", ()), schema.get("items"), schema.get("additionalProperties")):
+        yield from _rows(child, prefix) if child else ()
 
 
 def _type(schema: Schema) -> str:

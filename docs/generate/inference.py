@@ -1,4 +1,7 @@
-"""The types of expressions in a function, as far as annotations tell them. What they do not tell is ``Any``."""
+"""Infers the types of expressions in a function from annotations, for the schemas of the HTTP API's responses.
+
+This covers only the syntax that the API's code uses. Anything that cannot be inferred is ``Any``.
+"""
 
 from __future__ import annotations
 
@@ -21,18 +24,18 @@ _RESULTS: Final = {
     **dict.fromkeys(("any", "all", "startswith"), bool),
     "round": float,
 }
-"""Of built-in functions and methods, which have no annotations."""
+"""Return types of built-in functions and methods, which have no annotations."""
 
 
 @cache
 def parsed(function: FunctionType) -> ast.AST:
-    """Its source."""
+    """Return the function's syntax tree."""
     return ast.parse(dedent(inspect.getsource(function)))
 
 
 @cache
 def names_of(module: str) -> dict[str, Any]:
-    """A module's globals, with what it imports only for annotations."""
+    """Return a module's globals, including its imports under ``TYPE_CHECKING``."""
     names = dict(vars(sys.modules[module]))
     if names.get("TYPE_CHECKING") is False and module.partition(".")[0] not in sys.stdlib_module_names:
         for node in ast.parse(inspect.getsource(sys.modules[module])).body:
@@ -42,7 +45,7 @@ def names_of(module: str) -> dict[str, Any]:
 
 
 def evaluated(annotation: object, module: str) -> Any:  # noqa: ANN401 - a type
-    """An annotation that may be a text."""
+    """Resolve an annotation, which may be a string, in the module's namespace."""
     text = getattr(annotation, "__forward_arg__", annotation)
     try:
         return (eval(text, names_of(module)) if isinstance(text, str) else text) or NoneType  # noqa: S307 - our own
@@ -51,40 +54,40 @@ def evaluated(annotation: object, module: str) -> Any:  # noqa: ANN401 - a type
 
 
 def members(kind: Any) -> tuple[Any, ...]:  # noqa: ANN401 - a type
-    """Of a union, or else the type itself."""
+    """Return the members of a union. Any other type is its own only member."""
     return get_args(kind) if get_origin(kind) in {Union, UnionType} else (kind,)
 
 
 def attribute(owner: Any, name: str) -> Any:  # noqa: ANN401 - a type
-    """The type of a field or property, or a method itself."""
+    """Return the type of a field or property. For a method, return the function itself."""
     if len(members(owner := _present(owner))) > 1:
-        return _union([attribute(each, name) for each in members(owner)])
+        return _union([attribute(member, name) for member in members(owner)])
     if inspect.isclass(owner) and issubclass(owner, Enum) and name == "value":
-        return _union([type(each.value) for each in owner])
+        return _union([type(member.value) for member in owner])
     for cls in owner.__mro__ if inspect.isclass(owner) else ():
         if name in (annotations := vars(cls).get("__annotations__", {})):
             return evaluated(annotations[name], cls.__module__)
-        found = vars(cls).get(name)
-        if isinstance(found, property | cached_property):
-            return result(found.fget if isinstance(found, property) else found.func)
-        if isinstance(found, FunctionType):
-            return found
-        begin = vars(cls).get("__init__")
-        written = isinstance(begin, FunctionType) and begin.__code__.co_filename.endswith(".py")
-        if written and (kind := Scope(vars(cls)["__init__"], cls).bound(f"self.{name}")) is not Any:
+        descriptor = vars(cls).get(name)
+        if isinstance(descriptor, property | cached_property):
+            return result(descriptor.fget if isinstance(descriptor, property) else descriptor.func)
+        if isinstance(descriptor, FunctionType):
+            return descriptor
+        constructor = vars(cls).get("__init__")
+        has_source = isinstance(constructor, FunctionType) and constructor.__code__.co_filename.endswith(".py")
+        if has_source and (kind := Scope(vars(cls)["__init__"], cls).bound(f"self.{name}")) is not Any:
             return kind
     return Any
 
 
 def result(called: Any) -> Any:  # noqa: ANN401 - a type
-    """What a function returns, or a class makes."""
+    """Return the type that calling a function or class produces."""
     if isinstance(called, FunctionType):
         return evaluated(called.__annotations__.get("return", Any), called.__module__)
     return called if inspect.isclass(called) else Any
 
 
 class Scope:
-    """One function. `owner`: the class of its ``self``; default: the one in which it is written."""
+    """Type inference within one function. `owner` is the class of ``self``, by default the defining class."""
 
     def __init__(self, function: FunctionType, owner: Any = None) -> None:  # noqa: ANN401 - a class
         self.function = function
@@ -93,7 +96,7 @@ class Scope:
         self._asked: set[str] = set()
 
     def bound(self, name: str) -> Any:  # noqa: ANN401 - a type
-        """The type of a variable: its annotation, or else the union of all that it is given."""
+        """Return a variable's annotated type, or else the union of the types assigned to it."""
         if name == "self":
             return self._owner
         if name in self.function.__annotations__:
@@ -133,7 +136,7 @@ class Scope:
         return _union(kinds)
 
     def called(self, node: ast.AST) -> Any:  # noqa: ANN401 - a function, a class, a module or `Any`
-        """What is named in front of the brackets of a call."""
+        """Resolve the callee expression of a call."""
         if isinstance(node, ast.Name):
             return self.names.get(node.id, getattr(builtins, node.id, Any))
         if not isinstance(node, ast.Attribute):
@@ -143,7 +146,7 @@ class Scope:
         return method if isinstance(method := attribute(self.type_of(node.value), node.attr), FunctionType) else Any
 
     def type_of(self, node: ast.AST) -> Any:  # noqa: ANN401 - a type
-        """See the module."""
+        """Infer the type of an expression, or return ``Any``."""
         match node:
             case ast.Constant(value=value):
                 return type(value)
@@ -160,23 +163,23 @@ class Scope:
             case ast.Starred(value=values):
                 return element(self.type_of(values))
             case ast.List(elts=values) | ast.Tuple(elts=values):
-                return GenericAlias(list, _union([self.type_of(each) for each in values]))
+                return GenericAlias(list, _union([self.type_of(item) for item in values]))
             case ast.ListComp(elt=value) | ast.SetComp(elt=value) | ast.GeneratorExp(elt=value):
                 return GenericAlias(list, self.type_of(value))
             case ast.DictComp(key=key, value=value):
                 return GenericAlias(dict, (self.type_of(key), self.type_of(value)))
-            case ast.IfExp(body=one, orelse=other):
-                return _union([self.type_of(one), self.type_of(other)])
+            case ast.IfExp(body=first, orelse=second):
+                return _union([self.type_of(first), self.type_of(second)])
             case ast.BoolOp(op=ast.And(), values=[*before, last]):
-                falsy = (kind for each in before for kind in members(self.type_of(each)))
+                falsy = (kind for operand in before for kind in members(self.type_of(operand)))
                 return _union([*(kind for kind in falsy if not hasattr(kind, "__struct_fields__")), self.type_of(last)])
             case ast.BoolOp(values=values):
-                return _union([self.type_of(each) for each in values])
+                return _union([self.type_of(operand) for operand in values])
             case ast.BinOp(op=ast.Div()):
                 return float
             case ast.BinOp(left=left, right=right):
-                one, other = (_present(self.type_of(each)) for each in (left, right))
-                return one if one == other or get_origin(one) in {set, frozenset} else Any
+                first, second = (_present(self.type_of(operand)) for operand in (left, right))
+                return first if first == second or get_origin(first) in {set, frozenset} else Any
             case ast.Subscript(value=owner, slice=index):
                 kind = self.type_of(owner)
                 if isinstance(index, ast.Slice):
@@ -201,18 +204,18 @@ class Scope:
                 ast.Call(func=ast.Name(id="abs"), args=values)
                 | ast.Call(func=ast.Name(id="min" | "max"), args=[_, _] as values)
             ):
-                return _union([self.type_of(each) for each in values])
+                return _union([self.type_of(argument) for argument in values])
             case ast.Call(func=ast.Attribute(value=owner, attr="get"), args=[_, *default]) if is_map(
                 kind := self.type_of(owner)
             ):
                 return _union([_value_of(kind), *(map(self.type_of, default) if default else [NoneType])])
             case ast.Call(func=ast.Subscript(value=ast.Name(id="Counter" | "dict" | "list" | "set")) as kind):
                 return evaluated(ast.unparse(kind), self.function.__module__)
-            case ast.Call(func=ast.Attribute(value=owner, attr="items" | "values" as how)) if is_map(
+            case ast.Call(func=ast.Attribute(value=owner, attr="items" | "values" as method)) if is_map(
                 kind := self.type_of(owner)
             ):
                 parts = get_args(kind)[0], _value_of(kind)
-                return GenericAlias(list, GenericAlias(tuple, parts) if how == "items" else parts[1])
+                return GenericAlias(list, GenericAlias(tuple, parts) if method == "items" else parts[1])
             case ast.Call(func=function):
                 known = _RESULTS.get(ast.unparse(function).rpartition(".")[2], Any)
                 return known if (kind := result(self.called(function))) is Any else kind
@@ -222,17 +225,17 @@ class Scope:
 
 @cache
 def _bindings(function: FunctionType) -> dict[str, list[tuple[ast.expr, ast.AST]]]:
-    """Variable -> each target that names it, with its statement."""
-    found: dict[str, list[tuple[ast.expr, ast.AST]]] = {}
+    """Map each variable to the assignment targets that bind it, each with its statement."""
+    bindings: dict[str, list[tuple[ast.expr, ast.AST]]] = {}
     for node in ast.walk(parsed(function)):
         for target in filter(None, (*getattr(node, "targets", ()), getattr(node, "target", None))):
-            for each in getattr(target, "elts", [target]):
-                found.setdefault(ast.unparse(each), []).append((target, node))
-    return found
+            for variable in getattr(target, "elts", [target]):
+                bindings.setdefault(ast.unparse(variable), []).append((target, node))
+    return bindings
 
 
 def is_map(kind: Any) -> bool:  # noqa: ANN401 - a type
-    """Whether it is a mapping that names the types of its keys and values."""
+    """Return whether the type is a parameterized mapping."""
     return get_origin(kind) in {dict, Mapping, Counter}
 
 
@@ -241,15 +244,17 @@ def _value_of(kind: Any) -> Any:  # noqa: ANN401 - a type
 
 
 def _present(kind: Any) -> Any:  # noqa: ANN401 - a type
-    """Without None, and without the bounds or the name that a number or text may have."""
-    found = [each for each in members(kind) if each is not NoneType and getattr(each, "__name__", "") != "UnsetType"]
-    if len(found) == 1 and (get_origin(found[0]) is Annotated or hasattr(found[0], "__supertype__")):
-        return _present(getattr(found[0], "__supertype__", None) or get_args(found[0])[0])
-    return _union(found)
+    """Remove None and UNSET from a type, and unwrap ``Annotated`` and ``NewType``."""
+    remaining = [
+        member for member in members(kind) if member is not NoneType and getattr(member, "__name__", "") != "UnsetType"
+    ]
+    if len(remaining) == 1 and (get_origin(remaining[0]) is Annotated or hasattr(remaining[0], "__supertype__")):
+        return _present(getattr(remaining[0], "__supertype__", None) or get_args(remaining[0])[0])
+    return _union(remaining)
 
 
 def _part(kind: Any, index: int) -> Any:  # noqa: ANN401 - a type
-    """Of a tuple or a list."""
+    """Return the type of the item at `index` of a tuple or list type."""
     parts = get_args(kind := _present(kind))
     if get_origin(kind) is tuple and ... not in parts:
         return parts[index]
@@ -257,16 +262,16 @@ def _part(kind: Any, index: int) -> Any:  # noqa: ANN401 - a type
 
 
 def element(kind: Any) -> Any:  # noqa: ANN401 - a type
-    """What a loop over it gets."""
+    """Return the type of the items that iterating over this type yields."""
     if len(members(kind := _present(kind))) > 1:
-        return _union([element(each) for each in members(kind)])
-    parts = [each for each in get_args(kind) if each is not ...]
+        return _union([element(member) for member in members(kind)])
+    parts = [argument for argument in get_args(kind) if argument is not ...]
     return parts[0] if len(set(parts)) == 1 or is_map(kind) else Any
 
 
 def _union(kinds: list[Any]) -> Any:  # noqa: ANN401 - a type
-    if not kinds or any(each is Any or isinstance(each, FunctionType) for each in kinds):
+    if not kinds or any(kind is Any or isinstance(kind, FunctionType) for kind in kinds):
         return Any
     empty = GenericAlias(list, Any)  # as `[]` in `xs if ... else []`
-    kinds = [each for each in kinds if each != empty] or kinds
+    kinds = [kind for kind in kinds if kind != empty] or kinds
     return reduce(or_, kinds)

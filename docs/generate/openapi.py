@@ -1,16 +1,20 @@
-"""The OpenAPI document: every route with who may use it, what it takes, what it answers and how it fails.
+"""Generates the OpenAPI document: each route's roles, parameters, responses and errors.
 
-All of it is read from the code: routes and roles from the application itself, parameters from the sections ``Query:`` and
-``Body:`` of the functions that read them, answers from what a handler's section ``Returns:`` names, errors from wherever a
-handler's functions raise them or list them as ``Refusals:``.
+Everything is read from the code:
 
-In ``Returns:``, numbers before the colon are statuses. A name in single backticks is a class or function that makes a
-document (`docs.generate.answers`). One in double backticks is a key; after its colon may come a document, or "a list of".
-"As ``GET /v1/...``" names the answers of another route. Types that no annotation tells are in `docs.generate.stated`.
+* routes and roles from the aiohttp application;
+* parameters from the ``Query:`` and ``Body:`` docstring sections of the functions that read them;
+* responses from the handler's ``Returns:`` section;
+* errors from wherever the handler or its callees raise them, or list them under ``Refusals:``.
 
-In ``Body:``, the text of a key that must be there ends with "Required.", or with "Required without ``a`` or ``b``."
+In ``Returns:``, numbers before the colon are statuses. A name in single backticks is a class or function that builds a
+JSON document (`docs.generate.answers`). A name in double backticks is a key, and its colon may be followed by a
+document or by "a list of". "As ``GET /v1/...``" reuses another route's responses. Types that cannot be inferred are
+declared in `docs.generate.stated`.
 
-The document is a file of the package, so a coordinator needs neither sources nor time to serve it.
+In ``Body:``, the description of a required key ends with "Required.", or with "Required without ``a`` or ``b``."
+
+The result ships as a file in the package, so a coordinator can serve it without analysing any source.
 """
 
 from __future__ import annotations
@@ -49,8 +53,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
 ABOUT: Final = (
-    "Every coordinator answers every request. `x-roles` of an operation has the roles whose tokens may use it, and "
-    "`x-errors` the codes of its own errors. `_ms` at the end of a name means milliseconds; instants count from 1970."
+    "Any coordinator accepts any request. An operation's `x-roles` lists the roles that may use it, and `x-errors` "
+    "its specific error codes. The suffix `_ms` means milliseconds; timestamps count from 1970."
 )
 JSON: Final = "application/json"
 IN_PATH: Final = {
@@ -59,7 +63,7 @@ IN_PATH: Final = {
 }
 ERROR: Final[Schema] = {
     "title": "error",
-    "description": "The one form of all errors.",
+    "description": "The format of every error response.",
     "type": "object",
     "required": ["error"],
     "properties": {
@@ -67,8 +71,8 @@ ERROR: Final[Schema] = {
             "type": "object",
             "required": ["code", "message", "hint"],
             "properties": {
-                "code": {"type": "string", "description": "a word that stays the same, for programs"},
-                "message": {"type": "string", "description": "for people"},
+                "code": {"type": "string", "description": "a stable, machine-readable identifier"},
+                "message": {"type": "string", "description": "a human-readable description"},
                 "hint": {"type": "string", "description": "what to do; may be empty"},
             },
         }
@@ -89,9 +93,9 @@ OWNERS: Final = {
     "hub.asks": ParticipantRequests,
     "self._asks": ParticipantRequests,
 }
-"""Objects whose methods handlers call -> their class. Those of the API's own classes are found without an entry."""
+"""Receiver expression in a handler -> its class, for following calls. The API package's own classes are inferred."""
 EVERYWHERE: Final = "coordinator.runtime.http."
-"""What functions below this raise can come from every route."""
+"""Errors raised in this package can come from any route."""
 _QUERY_TYPES: Final[dict[str, Schema]] = {
     "query_flag": {"type": "boolean"},
     "query_number": {"type": "integer", "minimum": 0},
@@ -103,7 +107,7 @@ _MENTION: Final = re.compile(
 
 
 class Raised(NamedTuple):
-    """An error as it stands in the code."""
+    """An API error found in the source."""
 
     code: str
     status: int
@@ -112,40 +116,40 @@ class Raised(NamedTuple):
 
 
 def text() -> str:
-    """The file."""
+    """Return the content of ``openapi.json``."""
     return json.dumps(document(), indent=1) + "\n"
 
 
 @cache
 def document() -> dict[str, Any]:
-    """Of the coordinators' application."""
+    """Return the OpenAPI document of the coordinator's API."""
     return described(routes(), STATED)
 
 
 def described(
     handlers: Iterable[tuple[str, str, Any]], stated: dict[str, dict[str, Any]] | None = None
 ) -> dict[str, Any]:
-    """The document for these routes. It asserts that each says what it reads and answers."""
+    """Build the document for these routes, asserting that each documents its parameters and response."""
     answers = Answers()
-    found = {f"{method} {path}": Route(path, method, handler, answers) for path, method, handler in handlers}
+    by_title = {f"{method} {path}": Route(path, method, handler, answers) for path, method, handler in handlers}
     paths: dict[str, dict[str, Any]] = {}
-    for route in found.values():
-        paths.setdefault(route.path, {})[route.method.lower()] = route.operation(found)
+    for route in by_title.values():
+        paths.setdefault(route.path, {})[route.method.lower()] = route.operation(by_title)
     unused = {(name, key) for name, keys in (stated or {}).items() for key in keys}
 
     def state(name: str, part: object) -> None:
         for properties, key in untyped(part):
-            for begin, keys in (stated or {}).items():
-                if key in keys and f"{name}/".startswith(f"{begin}/"):
+            for prefix, keys in (stated or {}).items():
+                if key in keys and f"{name}/".startswith(f"{prefix}/"):
                     properties[key] = saying(answers.of_type(keys[key]), properties[key].get("description", ""))
-                    unused.discard((begin, key))
+                    unused.discard((prefix, key))
 
     for path, item in paths.items():
         state(path, item)
     schemas = answers.schemas()
     for name, schema in schemas.items():
         state(name, schema)
-    assert not unused, f"the code tells these types, or has no such keys: take {sorted(unused)} out of STATED"
+    assert not unused, f"these keys are inferred or do not exist: take {sorted(unused)} out of STATED"
     error = {"description": "An error.", "content": {JSON: {"schema": {"$ref": f"{SCHEMAS}Error"}}}}
     return {
         "openapi": "3.1.0",
@@ -157,25 +161,25 @@ def described(
             "responses": {"Error": error},
             "schemas": dict(sorted({**schemas, "Error": ERROR, "JsonValue": JSON_VALUE}.items())),
         },
-        "x-errors": _errors(found.values()),
+        "x-errors": _errors(by_title.values()),
     }
 
 
 def routes() -> Iterator[tuple[str, str, Any]]:
-    """Path, method and handler of all routes, but for the page's files and the participants' own connection."""
+    """Yield the path, method and handler of each route, except static files and the participants' control route."""
     service = MagicMock()
     service.config.tls = service.config.http_tls = None
     service.driver.hub.serve = ParticipantHub.serve
     for route in build_app(service).router.routes():
         assert route.resource is not None
         path = route.resource.canonical
-        of_api = path in {"/healthz", "/metrics"} or path.startswith("/v1/")
-        if route.method != "HEAD" and of_api and path != "/v1/participant":
+        is_api = path in {"/healthz", "/metrics"} or path.startswith("/v1/")
+        if route.method != "HEAD" and is_api and path != "/v1/participant":
             yield path, route.method, route.handler
 
 
 class Route:
-    """One route, as its handler and all functions that it calls tell of it."""
+    """Describes one route by analysing its handler and all functions that the handler calls."""
 
     def __init__(self, path: str, method: str, handler: Any, answers: Answers) -> None:  # noqa: ANN401 - a function or method
         self.path, self.method, self._answers = path, method, answers
@@ -183,8 +187,8 @@ class Route:
         self.reached: list[FunctionType] = []
         """The handler and all functions that it calls."""
         self._reach(self._handler, type(getattr(handler, "__self__", None)))
-        self._text, found = sections(self._handler)
-        self._returns = found.get("Returns", {}).get("", "")
+        self._text, doc_sections = sections(self._handler)
+        self._returns = doc_sections.get("Returns", {}).get("", "")
         assert self._returns, f"{method} {path}: its handler has no section `Returns:`"
 
     def _reach(self, function: FunctionType, owner: type) -> None:
@@ -194,32 +198,32 @@ class Route:
                 self._reach(called, its_owner)
 
     def operation(self, others: dict[str, Route]) -> dict[str, Any]:
-        """Its part of the document."""
-        summary, _, more = map(plain, self._text.partition("\n\n"))
+        """Return the route's OpenAPI operation object."""
+        summary, _, details = map(plain, self._text.partition("\n\n"))
         roles = sorted(access.allowed_roles(SimpleNamespace(method=self.method, path=self.path)))  # type: ignore[arg-type]
-        errors = [each for function in self.reached for each in _errors_of(function)]
-        own = (each for each in self.reached if not each.__module__.startswith(EVERYWHERE))
-        says = self._answers.linked(self._returns, self._handler.__globals__)
+        errors = [error for function in self.reached for error in _errors_of(function)]
+        own = (function for function in self.reached if not function.__module__.startswith(EVERYWHERE))
+        description = self._answers.linked(self._returns, self._handler.__globals__)
         responses: dict[str, Any] = {
             status: {
-                "description": says,
-                "content": {media: {"schema": any_of(*each)} for media, each in forms.items()},
+                "description": description,
+                "content": {media: {"schema": any_of(*schemas)} for media, schemas in forms.items()},
             }
             for status, forms in sorted(self._responses(others).items())
         }
-        for status in (*sorted({str(each.status) for each in errors}), "4XX", "5XX"):
+        for status in (*sorted({str(error.status) for error in errors}), "4XX", "5XX"):
             responses.setdefault(status, {"$ref": "#/components/responses/Error"})
         words = re.findall(r"[a-z0-9]+", self.path.removeprefix("/v1"))
         operation = {
             "operationId": "_".join([self.method.lower(), *words]),
             "tags": words[:1],
             "summary": summary,
-            "description": more,
+            "description": details,
             "x-roles": roles,
             "parameters": [*self._in_path(), *self._in_query()],
             "requestBody": self._body(),
             "responses": responses,
-            "x-errors": sorted({each.code for function in own for each in _errors_of(function)}),
+            "x-errors": sorted({error.code for function in own for error in _errors_of(function)}),
         }
         return {key: value for key, value in operation.items() if value} | ({} if roles else {"security": []})
 
@@ -229,82 +233,84 @@ class Route:
             yield saying(parameter, IN_PATH.get(name, ""))
 
     def _in_query(self) -> Iterable[dict[str, Any]]:
-        found = {}
+        parameters = {}
         for function in self.reached:
             read, items = dict(_query_of(function)), sections(function)[1].get("Query", {})
             assert read.keys() <= items.keys(), f"{function.__qualname__} reads {set(read)}: say so under `Query:`"
-            for name, says in items.items():
+            for name, description in items.items():
                 schema = read.get(name, {"type": "string"})
-                found[name] = {"name": name, "in": "query", "description": says, "schema": schema}
-        return found.values()
+                parameters[name] = {"name": name, "in": "query", "description": description, "schema": schema}
+        return parameters.values()
 
     def _body(self) -> dict[str, Any]:
         properties: dict[str, Schema] = {}
-        more = ""
+        description = ""
         for function in self.reached:
             read, items = _body_of(function), dict(sections(function)[1].get("Body", {}))
             assert read.keys() <= items.keys() or "*" in items, (
                 f"{function.__qualname__} reads {set(read)}: say so under `Body:`"
             )
-            more = items.pop("*", more)
+            description = items.pop("*", description)
             for name in items | read:
                 properties[name] = saying(self._answers.of_type(read.get(name, Any)), items.get(name, ""))
-        schema = saying({"type": "object", "properties": properties, "additionalProperties": False}, more)
-        for name, each in properties.items():
-            if found := re.search(r"Required( without .*)?\.$", each.get("description", "")):
-                if found[1]:
+        schema = saying({"type": "object", "properties": properties, "additionalProperties": False}, description)
+        for name, field in properties.items():
+            if match := re.search(r"Required( without .*)?\.$", field.get("description", "")):
+                if match[1]:
                     assert "anyOf" not in schema, f"{self.path}: only one key may be required without others"
-                    schema["anyOf"] = [{"required": [key]} for key in (name, *re.findall(r"`(\w+)`", found[1]))]
+                    schema["anyOf"] = [{"required": [key]} for key in (name, *re.findall(r"`(\w+)`", match[1]))]
                 else:
                     schema.setdefault("required", []).append(name)
         required = "required" in schema or "anyOf" in schema
         return {"required": required, "content": {JSON: {"schema": schema}}} if properties else {}
 
     def _responses(self, others: dict[str, Route]) -> dict[str, dict[str, list[Schema]]]:
-        """Status -> media type -> what may come."""
-        says, found = self._returns, dict[str, dict[str, list[Schema]]]()
-        streams = re.search("server-sent|text/event-stream", f"{self._text} {says}".lower())
-        like = re.search(r"[Aa]s (?:by )?`([A-Z]+ /\S+)`", says)
-        if like is None or like.start():
+        """Return the possible response schemas, by status and media type."""
+        returns, responses = self._returns, dict[str, dict[str, list[Schema]]]()
+        streams = re.search("server-sent|text/event-stream", f"{self._text} {returns}".lower())
+        same_as = re.search(r"[Aa]s (?:by )?`([A-Z]+ /\S+)`", returns)
+        if same_as is None or same_as.start():
             forms: dict[str, list[Schema]] = {}
-            if says.startswith("Text"):
+            if returns.startswith("Text"):
                 forms["text/plain"] = [{"type": "string"}]
-            elif not says.startswith("A stream") and ((schema := self._schema()) or not streams):
+            elif not returns.startswith("A stream") and ((schema := self._schema()) or not streams):
                 forms[JSON] = [schema or {"type": "object"}]
             if streams:
-                found["200"] = {"text/event-stream": [{"type": "string"}]}
-            for status in re.findall(r"(?:^|or )(\d{3})\b", says) or ["200"]:
-                found[status] = {**forms, **found.get(status, {})}
-        for status, forms in (others[like[1]]._responses(others) if like else {}).items():  # noqa: SLF001 - of this class
+                responses["200"] = {"text/event-stream": [{"type": "string"}]}
+            for status in re.findall(r"(?:^|or )(\d{3})\b", returns) or ["200"]:
+                responses[status] = {**forms, **responses.get(status, {})}
+        for status, forms in (others[same_as[1]]._responses(others) if same_as else {}).items():  # noqa: SLF001 - of this class
             for media, schemas in forms.items():
-                found[status] = found.get(status, {}) | {media: [*found.get(status, {}).get(media, ()), *schemas]}
-        return found
+                responses[status] = responses.get(status, {}) | {
+                    media: [*responses.get(status, {}).get(media, ()), *schemas]
+                }
+        return responses
 
     def _schema(self) -> Schema:
-        """What ``Returns:`` names."""
+        """Build the response schema from the keys and documents that ``Returns:`` mentions."""
         included: list[Schema] = []
         properties: dict[str, Schema] = {}
         into, key = properties, ""
-        says = re.sub(r" \(.*?\)", "", self._returns)
-        for each in _MENTION.finditer(says):
-            maker, relation = named(each["name"], self._handler.__globals__), each["relation"] or ""
+        returns = re.sub(r" \(.*?\)", "", self._returns)
+        for mention in _MENTION.finditer(returns):
+            maker, relation = named(mention["name"], self._handler.__globals__), mention["relation"] or ""
             if relation == "With ":
                 continue  # it names a parameter
-            if each["after"] and "." not in each["name"]:
+            if mention["after"] and "." not in mention["name"]:
                 maker = None  # a key, though a function has its name
-            of_key = key and says[: each.start()].endswith(f"`{key}`") and relation.startswith(":")
+            of_key = key and returns[: mention.start()].endswith(f"`{key}`") and relation.startswith(":")
             if maker is None and of_key and "list" in relation:
                 into = {}
                 properties[key] = {"type": "array", "items": {"type": "object", "properties": into}}
             if maker is None:
                 if into is not properties:
-                    into[each["name"]] = self._written(each["name"])
-                elif (key := each["name"]) not in properties:
-                    properties[key] = {"type": "boolean"} if each["after"] == ": whether" else self._written(key)
+                    into[mention["name"]] = self._written(mention["name"])
+                elif (key := mention["name"]) not in properties:
+                    properties[key] = {"type": "boolean"} if mention["after"] == ": whether" else self._written(key)
             elif of_key:
                 schema = self._answers.reference(maker)
                 schema = {"type": "array", "items": schema} if "list" in relation else schema
-                properties[key] = any_of(schema, NULL) if "null" in says[each.end() :] else schema
+                properties[key] = any_of(schema, NULL) if "null" in returns[mention.end() :] else schema
             elif relation != "each with ":
                 included.append(self._answers.reference(maker))
         if len(included) == 1 and not properties:
@@ -313,49 +319,51 @@ class Route:
         return {key: value for key, value in schema.items() if value} if included or properties else {}
 
     def _written(self, key: str) -> Schema:
-        """The schema of a key, as the first function that writes it into a dictionary has it."""
+        """Infer a key's schema from the first reachable function that has it in a dict literal."""
         for function in self.reached:
-            found = [
+            schemas = [
                 self._answers.of_value(value, Scope(function), {}, alone=True)
                 for node in ast.walk(parsed(function))
                 if isinstance(node, ast.Dict)
                 for name, value in zip(node.keys, node.values, strict=True)
                 if isinstance(name, ast.Constant) and name.value == key
             ]
-            if found:
-                return any_of(*found)
+            if schemas:
+                return any_of(*schemas)
         return {}
 
 
 @cache
 def _calls(function: FunctionType, owner: type) -> list[tuple[FunctionType, type]]:
-    """The functions of the coordinator that it calls, each with the class of its ``self``."""
-    found = []
+    """Return the coordinator functions that `function` calls, each with the class of its ``self``."""
+    callees = []
     for node in ast.walk(parsed(function)):
         if not isinstance(node, ast.Call):
             continue
-        called, its_owner = None, owner
+        called, callee_owner = None, owner
         if isinstance(node.func, ast.Name):
             called = function.__globals__.get(node.func.id)
             if inspect.isclass(called) and issubclass(called, ApiError):
                 called = called.__init__
         elif isinstance(node.func, ast.Attribute):
-            place = ast.unparse(node.func.value)
-            its_owner = owner if place == "self" else OWNERS.get(place, type(None))
-            if re.fullmatch(r"self\._\w+", place) and place not in OWNERS:
+            receiver = ast.unparse(node.func.value)
+            callee_owner = owner if receiver == "self" else OWNERS.get(receiver, type(None))
+            if re.fullmatch(r"self\._\w+", receiver) and receiver not in OWNERS:
                 kind = Scope(function).type_of(node.func.value)
-                its_owner = kind if kind.__module__.startswith("coordinator.runtime.api.") else its_owner
-            called = getattr(its_owner, node.func.attr, None)
+                callee_owner = kind if kind.__module__.startswith("coordinator.runtime.api.") else callee_owner
+            called = getattr(callee_owner, node.func.attr, None)
         if isinstance(called, FunctionType) and called.__module__.startswith("coordinator.runtime."):
-            found.append((called, its_owner))
-    return found
+            callees.append((called, callee_owner))
+    return callees
 
 
 def _query_of(function: FunctionType) -> Iterator[tuple[str, Schema]]:
     for node in ast.walk(parsed(function)):
         match node:
-            case ast.Call(func=ast.Name(id=how), args=[_, ast.Constant(value=str(name)), *_]) if how in _QUERY_TYPES:
-                yield name, _QUERY_TYPES[how]
+            case ast.Call(func=ast.Name(id=reader), args=[_, ast.Constant(value=str(name)), *_]) if (
+                reader in _QUERY_TYPES
+            ):
+                yield name, _QUERY_TYPES[reader]
             case ast.Call(args=[ast.Constant(value=str(name)), *_]) if ast.unparse(node.func) == "request.query.get":
                 yield name, _QUERY_TYPES["get"]
             case _:
@@ -363,7 +371,7 @@ def _query_of(function: FunctionType) -> Iterator[tuple[str, Schema]]:
 
 
 def _body_of(function: FunctionType) -> dict[str, type]:
-    """The keys that it reads, with their types."""
+    """Return the request body keys that the function reads, with their types."""
     for node in ast.walk(parsed(function)):
         match node:
             case (
@@ -382,7 +390,7 @@ def _errors_of(function: FunctionType) -> tuple[Raised, ...]:
 
 
 def _raised(function: FunctionType) -> Iterator[Raised]:
-    """Errors that a function makes: ``ApiError(404, "no-epoch", f"there is no epoch {number}", "what to do")``."""
+    """Yield the errors that a function constructs, such as ``ApiError(404, "no-epoch", message, hint)``."""
     for node in ast.walk(parsed(function)):
         match node:
             case ast.Call(args=[ast.Constant(value=int(status)), ast.Constant(value=str(code)), message, *more]):
@@ -399,36 +407,36 @@ def _refusals(function: FunctionType) -> Iterator[Raised]:
 
 
 def _shown(node: ast.AST) -> str:
-    """A text of the code; what is put into it is shown as ``...``."""
+    """Return the text of a string literal, with ``...`` for interpolated values."""
     match node:
         case ast.Constant(value=str(text)):
             return text
         case ast.JoinedStr(values=values):
-            return "".join(_shown(each) for each in values)
+            return "".join(_shown(value) for value in values)
         case _:
             return ANYTHING
 
 
-def _errors(found: Iterable[Route]) -> dict[str, dict[str, list[Any]]]:
+def _errors(all_routes: Iterable[Route]) -> dict[str, dict[str, list[Any]]]:
     """All errors, by code. One code may have several statuses and messages."""
     everywhere: list[Any] = [
         as_api_error,
         not_here,
         AtHost.check,
         demand_agent,
-        *(each for each in vars(access).values() if inspect.isfunction(each)),
+        *(member for member in vars(access).values() if inspect.isfunction(member)),
     ]
     errors: dict[str, list[Raised]] = {}
-    for function in dict.fromkeys(chain(everywhere, *(route.reached for route in found))):
+    for function in dict.fromkeys(chain(everywhere, *(route.reached for route in all_routes))):
         for error in _errors_of(function):
             errors.setdefault(error.code, []).append(error)
     return {
         code: {
-            "statuses": list(dict.fromkeys(error.status for error in each)),
-            "messages": _distinct(error.message for error in each),
-            "hints": _distinct(error.hint for error in each),
+            "statuses": list(dict.fromkeys(error.status for error in variants)),
+            "messages": _distinct(error.message for error in variants),
+            "hints": _distinct(error.hint for error in variants),
         }
-        for code, each in sorted(errors.items())
+        for code, variants in sorted(errors.items())
     }
 
 

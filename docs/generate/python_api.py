@@ -1,4 +1,4 @@
-"""`docs/reference/python.md`: every public name of ``cleancut``, with its signature and its docstring.
+"""Generates `docs/reference/python.md`: every public name of ``cleancut``, with its signature and docstring.
 
 Signatures are read from the source, so that the page is the same with every version of Python.
 """
@@ -40,12 +40,12 @@ SECTIONS: Final = {
     "Undo": ("protocol.undo",),
     "Simulation": ("simulations",),
 }
-"""Title -> where its names are defined. The longest prefix that fits a name decides."""
+"""Section title -> the modules that define its names. The longest matching prefix wins."""
 PUBLIC: Final[list[str]] = vars(cleancut)["__all__"]
 PACKAGES: Final = ("cleancut", "participant", "protocol", "simulations")
 MODULES: Final = (cleancut.sinks, cleancut.testing, cleancut.stores, cleancut.adapters)
 OTHERS: Final = "Other names"
-"""The section for all else: ids, formats and the interfaces of drivers. Each has one line."""
+"""The section for everything else: ids, formats and driver interfaces. Each name gets one line."""
 FOR_THE_PARTICIPANT: Final = {
     "Context": {
         "calls",
@@ -74,7 +74,7 @@ ONLY: Final[dict[str, set[str]]] = {
     **{name: set() for name in ("FileSink", "HttpSink", "SqlSink")},
     "MemorySink": {"values"},
 }
-"""Classes of which only these members are shown. The settings have their own page, and an interface describes the rest."""
+"""Classes that show only these members. Their other members are on the settings page or in an interface."""
 GIVEN_TO_USERS: Final = {
     "BlockingContext",
     "BlockingStream",
@@ -86,7 +86,7 @@ GIVEN_TO_USERS: Final = {
     "Stream",
     "UndoReport",
 }
-"""Classes whose objects users get and never make, so the constructor is not shown."""
+"""Classes that users receive but never construct, so the constructor is not shown."""
 LINE_CHARS_MAX: Final = 110
 _CODE: Final = re.compile(r":?:\n\n((?:    .*\n|\n)+)")
 _FACTORY: Final = re.compile(r"[\w.]*field\(default_factory=(\w+)\)")
@@ -96,11 +96,11 @@ Function = ast.FunctionDef | ast.AsyncFunctionDef
 
 
 def page() -> str:
-    """The page."""
+    """Render the page as Markdown."""
     parts = {title: [name for name in PUBLIC if _section(name) == title] for title in (*SECTIONS, OTHERS)}
     others = parts.pop(OTHERS)
-    whole = [(title, cleancut, names) for title, names in parts.items()]
-    whole += [
+    full_sections = [(title, cleancut, names) for title, names in parts.items()]
+    full_sections += [
         (
             f"`{module.__name__}`",
             module,
@@ -110,10 +110,10 @@ def page() -> str:
     ]
     contents = [
         (f"[{title}](#{anchor(title)})", ", ".join(f"`{name}`" for name in names))
-        for title, _, names in (*whole, (OTHERS, cleancut, others))
+        for title, _, names in (*full_sections, (OTHERS, cleancut, others))
     ]
     text = [MADE + HEAD + table(("section", "names"), contents)]
-    for title, module, names in whole:
+    for title, module, names in full_sections:
         text.append(f"## {title}")
         for name in names:
             text += _entry(module, name)
@@ -122,24 +122,29 @@ def page() -> str:
 
 
 def _section(name: str) -> str:
-    home = f"{getattr(getattr(cleancut, name), '__module__', '')}.{name}."
-    fits = [(len(each), title) for title, homes in SECTIONS.items() for each in homes if home.startswith(f"{each}.")]
-    return max(fits)[1] if fits else OTHERS
+    path = f"{getattr(getattr(cleancut, name), '__module__', '')}.{name}."
+    matches = [
+        (len(prefix), title)
+        for title, prefixes in SECTIONS.items()
+        for prefix in prefixes
+        if path.startswith(f"{prefix}.")
+    ]
+    return max(matches)[1] if matches else OTHERS
 
 
 def _first_line(name: str) -> str:
     return plain(_said_of(getattr(cleancut, name), name).partition("\n\n")[0])
 
 
-def _said_of(thing: object, name: str) -> str:
-    """A class's own docstring; of a constant or an alias, the text below its assignment."""
-    if inspect.isclass(thing) or inspect.isfunction(thing):
-        return inspect.cleandoc(thing.__doc__ or "")
-    for module in sorted(each for each in sys.modules if each.partition(".")[0] in PACKAGES):
-        if vars(sys.modules[module]).get(name) is thing:
-            for assigned, _, says in _assignments(_source(module).body):
+def _said_of(target: object, name: str) -> str:
+    """Return the docstring of a class or function, or the string below the assignment of a constant or alias."""
+    if inspect.isclass(target) or inspect.isfunction(target):
+        return inspect.cleandoc(target.__doc__ or "")
+    for module in sorted(loaded for loaded in sys.modules if loaded.partition(".")[0] in PACKAGES):
+        if vars(sys.modules[module]).get(name) is target:
+            for assigned, _, description in _assignments(_source(module).body):
                 if assigned == name:
-                    return says
+                    return description
     return ""
 
 
@@ -148,117 +153,123 @@ def _source(module: str) -> ast.Module:
     return ast.parse(inspect.getsource(sys.modules[module]))
 
 
-def _definition(thing: Any) -> ast.stmt:  # noqa: ANN401 - a function or class
+def _definition(target: Any) -> ast.stmt:  # noqa: ANN401 - a function or class
     """Overloads come first, so the last definition is the one that runs."""
-    return [each for each in _source(thing.__module__).body if getattr(each, "name", "") == thing.__name__][-1]
+    return [node for node in _source(target.__module__).body if getattr(node, "name", "") == target.__name__][-1]
 
 
 def _entry(module: ModuleType, name: str) -> Iterator[str]:
-    thing = getattr(module, name)
+    target = getattr(module, name)
     yield f"### `{name}`"
-    if not (inspect.isclass(thing) or inspect.isfunction(thing)):
-        yield plain(_said_of(thing, name))
+    if not (inspect.isclass(target) or inspect.isfunction(target)):
+        yield plain(_said_of(target, name))
         return
-    node = _definition(thing)
+    node = _definition(target)
     if isinstance(node, Function):
-        yield _signature(name, node, thing.__module__)
-        yield from _docstring(thing)
+        yield _signature(name, node, target.__module__)
+        yield from _docstring(target)
     else:
         assert isinstance(node, ast.ClassDef)
-        assert isinstance(thing, type)
-        yield from _class(name, thing, node)
+        assert isinstance(target, type)
+        yield from _class(name, target, node)
 
 
-def _class(name: str, thing: type, node: ast.ClassDef) -> Iterator[str]:
+def _class(name: str, cls: type, node: ast.ClassDef) -> Iterator[str]:
     def is_shown(member: str) -> bool:
         hidden = member.startswith("_") or member in FOR_THE_PARTICIPANT.get(name, ())
         return member in ONLY[name] if name in ONLY else not hidden
 
     methods = _methods(node)
-    for base in (each for each in thing.__bases__ if each.__name__ == "GoingBack"):
+    for base in (parent for parent in cls.__bases__ if parent.__name__ == "GoingBack"):
         inherited = _definition(base)
         assert isinstance(inherited, ast.ClassDef)
         methods |= _methods(inherited)
-    is_error = issubclass(thing, BaseException)
+    is_error = issubclass(cls, BaseException)
     is_made_by_users = name not in GIVEN_TO_USERS and not is_error
     if "__init__" in methods and is_made_by_users:
-        yield _signature(name, methods["__init__"], thing.__module__)
+        yield _signature(name, methods["__init__"], cls.__module__)
     if is_error:
-        yield f"A subclass of {' and '.join(f'`{base.__name__}`' for base in thing.__bases__)}."
-    yield from _docstring(thing, without=("Attributes",) if is_made_by_users else ("Attributes", "Args"))
-    rows = [(f"`{each}`", form and f"`{form}`", says) for each, (form, says) in _attributes(thing).items() if is_shown(each)]  # fmt: skip
-    if issubclass(thing, Enum):
-        yield table(("member", "what it means"), ((member, says) for member, _, says in rows))
+        yield f"A subclass of {' and '.join(f'`{base.__name__}`' for base in cls.__bases__)}."
+    yield from _docstring(cls, without=("Attributes",) if is_made_by_users else ("Attributes", "Args"))
+    rows = [
+        (f"`{attribute}`", annotation and f"`{annotation}`", description)
+        for attribute, (annotation, description) in _attributes(cls).items()
+        if is_shown(attribute)
+    ]
+    if issubclass(cls, Enum):
+        yield table(("member", "what it means"), ((member, description) for member, _, description in rows))
     else:
         yield table(("attribute", "type", "what it is"), (row for row in rows if row[1] or row[2]))
-    for member, each in methods.items():
-        if is_shown(member) and ast.get_docstring(each) and not _is_property(each):
+    for member, method in methods.items():
+        if is_shown(member) and ast.get_docstring(method) and not _is_property(method):
             yield f"#### `{name}.{member}`"
-            yield _signature(member, each, thing.__module__)
-            yield from _docstring(getattr(thing, member))
+            yield _signature(member, method, cls.__module__)
+            yield from _docstring(getattr(cls, member))
 
 
 def _methods(node: ast.ClassDef) -> dict[str, Function]:
-    """Those under an ``if`` count, too. Of overloads, the last one stays."""
-    statements = [inner for each in node.body for inner in (each.body if isinstance(each, ast.If) else [each])]
-    return {each.name: each for each in statements if isinstance(each, Function)}
+    """Return a class's methods, including those under an ``if``. For overloads, the last definition wins."""
+    statements = [inner for outer in node.body for inner in (outer.body if isinstance(outer, ast.If) else [outer])]
+    return {statement.name: statement for statement in statements if isinstance(statement, Function)}
 
 
 def _is_property(node: Function) -> bool:
     return any(ast.unparse(decorator).endswith("property") for decorator in node.decorator_list)
 
 
-def _attributes(thing: type) -> dict[str, tuple[str, str]]:
-    """Name -> type and meaning, of fields and properties. Those of a base count if it has no entry of its own."""
-    found: dict[str, tuple[str, str]] = {}
-    for base in thing.__bases__:
+def _attributes(cls: type) -> dict[str, tuple[str, str]]:
+    """Map fields and properties to their type and description, including those of non-public base classes."""
+    attributes: dict[str, tuple[str, str]] = {}
+    for base in cls.__bases__:
         if base.__module__.partition(".")[0] in PACKAGES and base.__name__ not in PUBLIC:
-            found |= _attributes(base)
-    node = _definition(thing)
+            attributes |= _attributes(base)
+    node = _definition(cls)
     assert isinstance(node, ast.ClassDef)
     methods = _methods(node)
-    found |= {name: (form, says) for name, form, says in _assignments(node.body)}
+    attributes |= {name: (annotation, doc) for name, annotation, doc in _assignments(node.body)}
     if "__init__" in methods:
-        found |= {name: (form, says) for name, form, says in _assignments(methods["__init__"].body) if says}
-    for name, says in sections(thing)[1].get("Attributes", {}).items() if thing.__doc__ else ():
-        found[name] = found.get(name, ("", ""))[0], says
-    for name, each in methods.items():
-        if _is_property(each) and each.returns:
-            found[name] = ast.unparse(each.returns), plain(ast.get_docstring(each) or "")
-    return found
+        attributes |= {
+            name: (annotation, doc) for name, annotation, doc in _assignments(methods["__init__"].body) if doc
+        }
+    for name, description in sections(cls)[1].get("Attributes", {}).items() if cls.__doc__ else ():
+        attributes[name] = attributes.get(name, ("", ""))[0], description
+    for name, method in methods.items():
+        if _is_property(method) and method.returns:
+            attributes[name] = ast.unparse(method.returns), plain(ast.get_docstring(method) or "")
+    return attributes
 
 
 def _assignments(body: list[ast.stmt]) -> Iterator[tuple[str, str, str]]:
-    """Name, type with default, and the text below it, of each assignment."""
+    """Yield each assignment's name, its type and default, and the docstring below it."""
     for node, after in pairwise([*body, None]):
         if isinstance(node, ast.AnnAssign):
-            target, form = node.target, ast.unparse(node.annotation)
+            target, annotation = node.target, ast.unparse(node.annotation)
             if node.value is not None and isinstance(target, ast.Name):
-                form += " = " + _FACTORY.sub(r"\1()", ast.unparse(node.value))
+                annotation += " = " + _FACTORY.sub(r"\1()", ast.unparse(node.value))
         elif isinstance(node, ast.Assign):
-            target, form = node.targets[0], ""  # type: ignore[assignment]
+            target, annotation = node.targets[0], ""  # type: ignore[assignment]
         else:
             continue
-        says = after.value.value if isinstance(after, ast.Expr) and isinstance(after.value, ast.Constant) else ""
-        yield ast.unparse(target).removeprefix("self."), form, plain(str(says))
+        description = after.value.value if isinstance(after, ast.Expr) and isinstance(after.value, ast.Constant) else ""
+        yield ast.unparse(target).removeprefix("self."), annotation, plain(str(description))
 
 
 def _signature(name: str, node: Function, module: str) -> str:
-    def parameter(each: ast.arg, default: ast.expr | None = None, stars: str = "") -> str:
-        text = stars + each.arg + (f": {ast.unparse(each.annotation)}" if each.annotation else "")
+    def parameter(argument: ast.arg, default: ast.expr | None = None, stars: str = "") -> str:
+        text = stars + argument.arg + (f": {ast.unparse(argument.annotation)}" if argument.annotation else "")
         return text if default is None else f"{text} = {_default(default, module)}"
 
-    given = node.args
-    by_place = [*given.posonlyargs, *given.args]
-    defaults = [*[None] * (len(by_place) - len(given.defaults)), *given.defaults]
-    words = [parameter(*each) for each in zip(by_place, defaults, strict=True)]
-    if given.posonlyargs:
-        words.insert(len(given.posonlyargs), "/")
-    if given.vararg or given.kwonlyargs:
-        words.append(parameter(given.vararg, stars="*") if given.vararg else "*")
-    words += [parameter(*each) for each in zip(given.kwonlyargs, given.kw_defaults, strict=True)]
-    if given.kwarg:
-        words.append(parameter(given.kwarg, stars="**"))
+    arguments = node.args
+    positional = [*arguments.posonlyargs, *arguments.args]
+    defaults = [*[None] * (len(positional) - len(arguments.defaults)), *arguments.defaults]
+    words = [parameter(*pair) for pair in zip(positional, defaults, strict=True)]
+    if arguments.posonlyargs:
+        words.insert(len(arguments.posonlyargs), "/")
+    if arguments.vararg or arguments.kwonlyargs:
+        words.append(parameter(arguments.vararg, stars="*") if arguments.vararg else "*")
+    words += [parameter(*pair) for pair in zip(arguments.kwonlyargs, arguments.kw_defaults, strict=True)]
+    if arguments.kwarg:
+        words.append(parameter(arguments.kwarg, stars="**"))
     words = [word for word in words if word not in {"self", "cls"}]
     if node.name == "__init__":
         before, after = f"class {name}(", ")"
@@ -272,7 +283,7 @@ def _signature(name: str, node: Function, module: str) -> str:
 
 
 def _default(node: ast.expr, module: str) -> str:
-    """A constant's value in place of its name, which readers cannot look up. ``...`` stands for "not given"."""
+    """Render a default, showing a constant's value instead of its name. ``...`` stands for "not given"."""
     if not isinstance(node, ast.Name):
         return ast.unparse(node)
     value = vars(sys.modules[module]).get(node.id)
@@ -282,19 +293,19 @@ def _default(node: ast.expr, module: str) -> str:
 
 
 def _block(code: str) -> str:
-    """The tests run blocks of ``python``, and leave those of ``py`` alone."""
+    """Fence code as ``py``, because the doc tests execute blocks that are marked ``python``."""
     return f"```py\n{code.strip()}\n```"
 
 
-def _docstring(thing: object, without: tuple[str, ...] = ()) -> Iterator[str]:
-    summary, found = sections(thing) if thing.__doc__ else ("", {})
-    summary = _MODULE.sub(rf"[\g<0>](../../{thing.__module__.replace('.', '/')}.py)", summary)
+def _docstring(target: object, without: tuple[str, ...] = ()) -> Iterator[str]:
+    summary, doc_sections = sections(target) if target.__doc__ else ("", {})
+    summary = _MODULE.sub(rf"[\g<0>](../../{target.__module__.replace('.', '/')}.py)", summary)
     for number, part in enumerate(_CODE.split(f"{summary}\n")):
         if number % 2:
             yield _block(dedent(part))
         else:
-            yield from (_paragraph(each) for each in part.split("\n\n"))
-    for title, items in found.items():
+            yield from (_paragraph(paragraph) for paragraph in part.split("\n\n"))
+    for title, items in doc_sections.items():
         if title in without:
             continue
         if "" in items:
@@ -302,9 +313,9 @@ def _docstring(thing: object, without: tuple[str, ...] = ()) -> Iterator[str]:
         else:
             first = {"Args": "argument", "Class arguments": "class argument"}
             titles = (first[title], "what it is") if title in first else (title.lower(), "when")
-            yield table(titles, ((f"`{item}`", says) for item, says in items.items()))
+            yield table(titles, ((f"`{item}`", description) for item, description in items.items()))
 
 
 def _paragraph(text: str) -> str:
-    """One line, or one for each item of a list."""
-    return "\n".join(plain(each) for each in re.split(r"\n\s*(?=\* )", text))
+    """Unwrap a paragraph into one line, or into one line per list item."""
+    return "\n".join(plain(item) for item in re.split(r"\n\s*(?=\* )", text))

@@ -1,4 +1,4 @@
-"""`docs/reference/settings.md`: what coordinators, participants and tests can be told, from the classes that hold it."""
+"""Generates `docs/reference/settings.md` from the settings of coordinators, participants and tests."""
 
 from __future__ import annotations
 
@@ -26,38 +26,44 @@ HEAD: Final = """# Settings
 
 ## Coordinator
 
-A coordinator reads its settings from a TOML file (`cleancut coordinator --config FILE`), then from variables, then from flags. The later one wins.
-An unknown name is an error. `cleancut keys init` writes a complete file for each coordinator, and `cleancut coordinator --config FILE --check` checks one.
+A coordinator reads its settings from a TOML file (`cleancut coordinator --config FILE`), then from environment
+variables, then from flags. Later sources win. An unknown name is an error. `cleancut keys init` writes a complete file
+for each coordinator, and `cleancut coordinator --config FILE --check` validates one.
 Paths in the file are relative to it. [How to write values](#how-to-write-values) is below.
 
 """
 POLICY: Final = """
 ### `[policy]`
 
-What a new cluster begins with. Later it is changed for all coordinators at once: `cleancut policy set`, or `PUT /v1/policy`.
+The initial policy of a new cluster. To change it later, for all coordinators at once, use `cleancut policy set` or
+`PUT /v1/policy`.
 A variable's name is `CLEANCUT_POLICY_` and the setting in capitals.
 
 """
 PARTICIPANT: Final = """
 ## Participant
 
-Arguments of `cleancut.Participant`, after the agents. With `folder` or `database`, no other one is required. Only `database` has a variable.
+Arguments of `cleancut.Participant`, after the agents. With `folder` or `database`, no other one is required.
+Only `database` has an environment variable.
 
 """
 VALUES: Final = """
 ## How to write values
 
-A value means the same in a file, a variable, a flag and a participant's settings. Blanks and quotes around it do not count. A variable that is empty counts as not set.
+A value means the same in a file, a variable, a flag and a participant's settings. Surrounding whitespace and quotes
+are ignored. An empty variable counts as not set.
 
 | kind | write | refused, with the cause |
 | --- | --- | --- |
 | yes or no | `true`, `yes`, `on`, `1` and their opposites, in any case | other words |
 | whole number | `1000`, `1_000`, `1000.0` | `1,000`, `1.000` |
-| duration | `500ms`, `1m30s`, `7d`. A number alone is milliseconds in a setting that ends with `_ms`, and seconds in `--timeout` | a number alone elsewhere |
+| duration | `500ms`, `1m30s`, `7d`. A bare number is milliseconds in a setting that ends with `_ms`, \
+and seconds in `--timeout` | a bare number elsewhere |
 | size | `4096`, `16MB`, `16MiB` | `16M` |
 | host | any case and script, such as `Bücher.example`; `[::1]` | |
-| path | `~/shop`. In a file, a relative path is relative to that file | paths of Windows, and a `$HOME` that no shell has replaced |
-| file | UTF-8 or UTF-16, with or without a byte order mark, with any line ends | other encodings, and certificates in UTF-16 |
+| path | `~/shop`. In a file, a relative path is relative to that file | Windows paths, and an unexpanded `$HOME` |
+| file | UTF-8 or UTF-16, with or without a byte order mark, with any line endings | \
+other encodings, and certificates in UTF-16 |
 
 In TOML, everything but numbers, `true` and `false` needs quotes: `interval_ms = "1m30s"`.
 """
@@ -67,7 +73,8 @@ TESTS: Final = """
 | variable | what it does |
 | --- | --- |
 | `CLEANCUT_DEBUG` | 1: the command `cleancut` shows the traceback of an error. |
-| `{failpoints}` | Makes a process die, fail or wait at a [named point](../../protocol/system/failpoints.py). Needs `{permission}=1`, and is refused where others can connect. |
+| `{failpoints}` | Makes a process die, fail or wait at a [named point](../../protocol/system/failpoints.py). \
+Needs `{permission}=1`, and is refused where others can connect. |
 
 `cleancut.simulate` reads these, so that a failing test can be run again:
 
@@ -89,62 +96,86 @@ TYPES: Final = {
     "EffectBackend": "",
     "None": "",
 }
-"""Annotation -> what people call it."""
+"""Annotation -> the type name shown on the page."""
 
 
 def page() -> str:
-    """The page."""
-    return "".join([
-        MADE, HEAD, _coordinator(), _tables(), POLICY, _policy(), PARTICIPANT, _participant(), VALUES,
-        TESTS.format(failpoints=failpoints.VARIABLE, permission=failpoints.PERMISSION), _tests(),
-    ])  # fmt: skip
+    """Render the page as Markdown."""
+    return "".join(
+        [
+            MADE,
+            HEAD,
+            _coordinator(),
+            _tables(),
+            POLICY,
+            _policy(),
+            PARTICIPANT,
+            _participant(),
+            VALUES,
+            TESTS.format(failpoints=failpoints.VARIABLE, permission=failpoints.PERMISSION),
+            _tests(),
+        ]
+    )
 
 
 def _coordinator() -> str:
-    says = described(CoordinatorConfig)
-    flags = {("id" if each.name == "name" else each.name): each.opts[0] for each in coordinator.params}
+    descriptions = described(CoordinatorConfig)
+    flags = {("id" if option.name == "name" else option.name): option.opts[0] for option in coordinator.params}
     rows = []
-    for each in fields(CoordinatorConfig):
-        if each.name == "retention":
+    for field in fields(CoordinatorConfig):
+        if field.name == "retention":
             continue  # it is a part of the table `policy`
-        table_of_its_own = each.name in {"policy", "tls", "http_tls"}
-        variable = "" if table_of_its_own else f"`{ENV_PREFIX}{each.name.upper()}`"
-        flag = f"`{flags[each.name]}`" if each.name in flags else ""
-        rows.append((f"`{each.name}`", _type(each), "[below](#policy)" if each.name == "policy" else _default(each), variable, flag, says[each.name]))  # fmt: skip
+        table_of_its_own = field.name in {"policy", "tls", "http_tls"}
+        variable = "" if table_of_its_own else f"`{ENV_PREFIX}{field.name.upper()}`"
+        flag = f"`{flags[field.name]}`" if field.name in flags else ""
+        default = "[below](#policy)" if field.name == "policy" else _default(field)
+        rows.append((f"`{field.name}`", _type(field), default, variable, flag, descriptions[field.name]))
     return table(("setting", "type", "default", "variable", "flag", "what it is"), rows)
 
 
 def _tables() -> str:
-    """Tables of the file that have few keys."""
+    """Render the sections for the small TOML tables."""
     parts = []
     for title, owner in (("[peers.ID]", PeerConfig), ("[tls]", TlsConfig), ("[http_tls]", HttpTlsConfig)):
-        says = described(owner)
+        descriptions = described(owner)
         prefix = "" if owner is PeerConfig else f"{ENV_PREFIX}{title.strip('[]').upper()}_"
         rows = (
-            (f"`{each.name}`", _type(each), f"`{prefix}{each.name.upper()}`" if prefix else "", says[each.name])
-            for each in fields(owner)
+            (
+                f"`{field.name}`",
+                _type(field),
+                f"`{prefix}{field.name.upper()}`" if prefix else "",
+                descriptions[field.name],
+            )
+            for field in fields(owner)
         )
         parts.append(f"\n### `{title}`\n\n{table(('setting', 'type', 'variable', 'what it is'), rows)}")
     return "".join(parts)
 
 
 def _policy() -> str:
-    says = described(PolicySettings)
+    descriptions = described(PolicySettings)
     rows = (
-        (f"`{name}`", f"`{value}`", (says.get(name) or says[f"{name.removesuffix('_ms')}_ns"]).replace("_ns`", "_ms`"))
+        (
+            f"`{name}`",
+            f"`{value}`",
+            (descriptions.get(name) or descriptions[f"{name.removesuffix('_ms')}_ns"]).replace("_ns`", "_ms`"),
+        )
         for name, value in FIRST_POLICY.document().items()
     )
     rules = (
-        (f"`{name}`", f"`{str(value).lower()}`", "A [rule of retention](storage.md#rules-of-retention).")
+        (f"`{name}`", f"`{str(value).lower()}`", "A [retention rule](storage.md#rules-of-retention).")
         for name, value in DEFAULT.document().items()
     )
     return table(("setting", "default", "what it is"), (*rows, *rules))
 
 
 def _participant() -> str:
-    says = described(ParticipantConfig)
-    rows = [(f"`{each.name}`", _type(each), _default(each), says[each.name]) for each in fields(ParticipantConfig)]
-    known = {each.name for each in fields(ParticipantConfig)}
+    descriptions = described(ParticipantConfig)
+    rows = [
+        (f"`{field.name}`", _type(field), _default(field), descriptions[field.name])
+        for field in fields(ParticipantConfig)
+    ]
+    known = {field.name for field in fields(ParticipantConfig)}
     arguments = sections(Participant)[1]["Args"]
     rows += [
         (f"`{name}`", "", "none", text)
@@ -155,7 +186,7 @@ def _participant() -> str:
 
 
 def _tests() -> str:
-    """Constants of a module that name variables, with what the text below each says."""
+    """Render the simulator's environment variables, from the constants that name them and their docstrings."""
     nodes = ast.parse(inspect.getsource(location)).body
     rows = [
         (f"`{node.value.value}`", plain(str(text.value.value)))
@@ -168,8 +199,8 @@ def _tests() -> str:
     return table(("variable", "what it does"), rows)
 
 
-def _type(each: Field[Any]) -> str:
-    annotation = str(each.type)
+def _type(field: Field[Any]) -> str:
+    annotation = str(field.type)
     if annotation.startswith("Mapping"):
         return "table"
     if annotation.startswith(("tuple", "Sequence")):
@@ -177,10 +208,10 @@ def _type(each: Field[Any]) -> str:
     return " or ".join(dict.fromkeys(name for part in annotation.split(" | ") if (name := TYPES[part])))
 
 
-def _default(each: Field[Any]) -> str:
-    if each.default is MISSING:
-        return "required" if each.default_factory is MISSING else "none"
-    value = each.default
+def _default(field: Field[Any]) -> str:
+    if field.default is MISSING:
+        return "required" if field.default_factory is MISSING else "none"
+    value = field.default
     if value is None or value in ("", ()):
         return "none"
     if isinstance(value, bool):

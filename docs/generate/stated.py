@@ -1,7 +1,8 @@
-"""The types of keys that no annotation tells, mostly because their values come as JSON from another process.
+"""Declares the types of the HTTP API's JSON keys that the OpenAPI generator cannot infer.
 
-A name is that of a schema, or the beginning of routes' paths. ``object`` is any JSON value. A test finds keys that lack a type,
-the generator refuses entries that are not needed, and schemathesis compares all types with real answers.
+Most of these values arrive as JSON from another process. `STATED` is keyed by a schema name or a route prefix, and
+``object`` means any JSON value. A test finds keys without a type, the generator rejects unneeded entries, and
+schemathesis checks all types against real responses.
 """
 
 from types import GenericAlias
@@ -55,7 +56,7 @@ class Seat(TypedDict):
 
 
 class Event(TypedDict):
-    """One of a stream."""
+    """One event of a stream."""
 
     id: NotRequired[str]
     event: str

@@ -1,4 +1,4 @@
-"""Docstrings as Markdown, and the tables of the pages."""
+"""Helpers for the page generators: parse docstrings, and render Markdown."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ def plain(text: str) -> str:
 
 
 def anchor(heading: str) -> str:
-    """What a link to a heading ends with."""
+    """Return the URL fragment that links to a heading."""
     return re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-")
 
 
 def table(titles: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    """A Markdown table; "" without rows."""
+    """Render a Markdown table, or "" if there are no rows."""
     lines = ["| " + " | ".join(cell.replace("|", r"\|") for cell in row) + " |" for row in rows]
     if not lines:
         return ""
@@ -35,43 +35,43 @@ def table(titles: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 
 
 def described(owner: type) -> dict[str, str]:
-    """The fields of a class and what the docstring below each says; a field without one says nothing."""
-    found: dict[str, str] = {}
+    """Map each field of a class to the docstring below it, or to "" if it has none."""
+    descriptions: dict[str, str] = {}
     last = ""
     (definition,) = ast.parse(dedent(inspect.getsource(owner))).body
     assert isinstance(definition, ast.ClassDef)
     for node in definition.body:
         if isinstance(node, ast.AnnAssign) and isinstance(node.target, ast.Name):
             last = node.target.id
-            found[last] = ""
+            descriptions[last] = ""
         elif isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant) and last:
-            found[last] = plain(str(node.value.value))
+            descriptions[last] = plain(str(node.value.value))
         else:
             last = ""
-    return found
+    return descriptions
 
 
 def sections(owner: Any) -> tuple[str, dict[str, dict[str, str]]]:  # noqa: ANN401 - a function or class
-    """A docstring's text before its sections, and each section's items: ``Args:`` -> name -> what it says.
+    """Split a Google-style docstring into its leading text and its sections: section -> item -> description.
 
-    What stands in a section without a name has the name "".
+    Text in a section that belongs to no named item has the key "".
     """
     summary: list[str] = []
-    found: dict[str, dict[str, str]] = {}
+    parsed: dict[str, dict[str, str]] = {}
     section = item = ""
     for line in (inspect.getdoc(owner) or "").splitlines():
         if heading := _SECTION.match(line):
             section, item = heading[1], ""
-            found[section] = {}
+            parsed[section] = {}
         elif not section:
             summary.append(line)
         elif line.strip():
-            begins = None if section == "Returns" else _ITEM.match(line)
-            if begins:
-                item = begins[1]
-            says = line[begins.end() :] if begins else line
-            found[section][item] = f"{found[section].get(item, '')} {says}"
+            item_start = None if section == "Returns" else _ITEM.match(line)
+            if item_start:
+                item = item_start[1]
+            description = line[item_start.end() :] if item_start else line
+            parsed[section][item] = f"{parsed[section].get(item, '')} {description}"
     return (
         "\n".join(summary).strip(),
-        {name: {item: plain(text) for item, text in items.items()} for name, items in found.items()},
+        {name: {item: plain(text) for item, text in items.items()} for name, items in parsed.items()},
     )
