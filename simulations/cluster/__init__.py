@@ -1,4 +1,5 @@
-"""A cluster of the product's own participants and coordinators, with their asyncio drivers, in the simulated world.
+"""A cluster of production participants and coordinators, with their asyncio drivers, in the simulated world.
 
-Everything below the drivers is simulated: the event loop, threads, sockets, clocks, the transport, the store and the replicated log.
+Everything below the drivers is simulated: the event loop, threads, sockets, clocks, the transport, the store and the
+replicated log.
 """

@@ -1,4 +1,7 @@
-"""A client that has a participant's token and breaks the rules of the control connection. The hub must close this connection alone."""
+"""A client that has a participant's access token but violates the control protocol.
+
+The coordinator must close this connection without affecting any other.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ _NO_SESSION = 1_000_000
 
 
 class BadClient(Process):
-    """One connection to the leader: the client of the line, and the process behind it."""
+    """One misbehaving connection to the leader. It acts as both the connection's client and that client's process."""
 
     def __init__(self, cluster: SimulatedCluster, name: str, number: int) -> None:
         super().__init__(cluster.world, stream(cluster.options.seed, f"stranger:{name}:{number}"), name)
@@ -67,7 +70,7 @@ class BadClient(Process):
         return encode_control(message)
 
     def heard(self, line: ControlLine, data: bytes) -> None:
-        """It does not listen."""
+        """Ignore messages from the coordinator."""
 
     def line_lost(self, line: ControlLine, reason: str) -> None:
-        """It does not come back."""
+        """Do nothing: this client never reconnects."""

@@ -1,7 +1,10 @@
-"""A whole simulated cluster, and the methods by which faults change it.
+"""A complete simulated cluster, and the operations that faults apply to it.
 
-Participants that have ended start again after a while, as under a supervisor. A coordinator that has crashed starts with a snapshot of its
-ledger that is some entries old.
+A participant that exits is restarted after a delay, as under a supervisor. A crashed coordinator restarts from a
+ledger snapshot that may be several entries old. A run has a fault phase, which `SimulatedCluster.heal` ends.
+
+Terms used in names: a *life* is one process instance, from start to exit. The *ghost* log is the ground truth that
+oracles compare the product with. A *twin* is a frozen process that has been replaced. A *line* is a control connection.
 """
 
 from __future__ import annotations
@@ -72,15 +75,15 @@ if TYPE_CHECKING:
 SECRET: Final = b"a secret for clusters in simulations"
 WALL_NS: Final = 1_790_000_000 * SECOND
 GIVEN_UP_NS: Final = 8 * SECOND
-"""Time in the healed world until participants are back whose agents an operator gives up."""
+"""Delay after the fault phase before restarting a participant whose agents the operator abandons."""
 KILLED_TWIN_NS: Final = 3 * SECOND
 QUEUED_ORDERS: Final = 6
 WRONG_REFUSALS: Final = 12
-"""While there are faults, one probe in so many is refused although the process is there."""
+"""During the fault phase, one in this many address probes is refused although the process is alive."""
 HEALED_START_NS: Final = 100 * MS
-"""Time until participants that are down when the world is healed start again."""
+"""Delay after the fault phase before restarting processes that are down."""
 LOST_MAX: Final = 2
-"""Threads of one process that may hang for ever."""
+"""Maximum number of threads per process that hang forever."""
 _LOGGERS: Final = ("cleancut", "asyncio")
 
 
@@ -94,7 +97,7 @@ class SimulatedCluster:
         chosen = targets_of(options)
         self.workload = make_workload(options, chosen)
         self.forked = forked = forked or self.workload.begins_with
-        """The origin of this cluster if it is a fork; None: it is none."""
+        """The origin of this cluster if it is a fork, otherwise None."""
         self.forks: list[Forked] = []
         """Forks of this cluster."""
         self.trace = trace
@@ -115,7 +118,7 @@ class SimulatedCluster:
         }
         self.store = SimulatedStore(self.world, options, self.name, self.probes)
         self.recorded = forked.fork if forked is not None and forked.identity else None
-        """Set if it goes on from a moment that was recorded elsewhere."""
+        """Set if the cluster resumes from an epoch recorded outside this simulation."""
         self.identity = ClusterIdentity((forked and forked.identity) or self.store.identity)
         if forked is not None:
             self.store.preload(forked.objects)
@@ -143,13 +146,13 @@ class SimulatedCluster:
         self.leaving: set[str] = set()
         """Participants that were told to leave."""
         self.frozen: list[ParticipantLife] = []
-        """Frozen processes in whose place another one was started."""
+        """Frozen processes for which a replacement was started."""
         self.have_left: dict[str, None] = {}
-        """Participants that have left in order at some time, and have lost their agents by that."""
+        """Participants that have left gracefully without a handover, and thereby lost their agents."""
         self.absent: dict[str, None] = dict.fromkeys(self.spares)
         """Participants that are not started again for now."""
         self.lasting: dict[str, None] = {}
-        """Participants that do not come back in the healed world either."""
+        """Participants that stay absent even after the fault phase."""
         self.lasting.update(self.absent)
         self.back_after: dict[str, int] = {}
         """Participants that are being deployed -> time from their end to their next start."""
@@ -161,7 +164,7 @@ class SimulatedCluster:
         self.wall_at_start = WALL_NS
         self._wall_jump: dict[str, int] = {}
         self.ages: dict[str, dict[str, int]] = {}
-        """Coordinator -> its notes of when things happened (`coordinator.leader.ages`)."""
+        """Coordinator -> its persisted event timestamps (`coordinator.leader.ages`)."""
         self._life_numbers: dict[str, int] = {}
         self._dumps: dict[str, tuple[str, int]] = {}
         self._control_blocks: dict[tuple[str, str], int] = {}
@@ -170,9 +173,9 @@ class SimulatedCluster:
         self._disks: dict[str, LocalDisk] = {}
         self._probe_random = stream(options.seed, "probes")
         self._queued: dict[str, tuple[int, list[ToParticipant]]] = {}
-        """Participant -> its process, and the last orders that this was given."""
+        """Participant -> its process number, and the latest commands sent to that process."""
         self.late_orders = 0
-        """Chances in 1,000 that a participant that registers is given orders for its earlier process."""
+        """Probability, per 1,000, that a registering participant receives commands meant for its previous process."""
         self._late_random = stream(options.seed, "late orders")
         self.participant_deaths = 0
         self.coordinator_deaths = 0
@@ -185,7 +188,7 @@ class SimulatedCluster:
         """The run is over, so no process is killed any more."""
         self._hanging: dict[str, int] = {}
         self.lost_threads: dict[tuple[str, int], int] = {}
-        """(process, number of its life) -> threads that hang for ever."""
+        """(process name, instance number) -> number of threads that hang forever."""
         self._parked: list[tuple[str, Callable[[], None]]] = []
         self._bad_clients = 0
         self._park_random = stream(options.seed, "hang")
@@ -197,7 +200,7 @@ class SimulatedCluster:
             self.api = world.ApiWorld(self)
 
     def boot(self) -> None:
-        """Start everything, each process at another moment."""
+        """Start all processes at random times."""
         for name in self.log.names:
             self.world.after(self._random.below(100 * MS), self._random, self.start_coordinator, name)
         for name in self.participants:
@@ -206,11 +209,11 @@ class SimulatedCluster:
         if self.api is not None:
             self.api.boot()
 
-    # --- whose code runs ----------------------------------------------------------------------------------------------
+    # --- the executing process ----------------------------------------------------------------------------------------
 
     @contextmanager
     def acts(self, process: Process) -> Iterator[None]:
-        """Code of this process runs."""
+        """Mark `process` as the executing process for the duration of the block."""
         before, self.acting = self.acting, process
         try:
             yield
@@ -218,11 +221,11 @@ class SimulatedCluster:
             self.acting = before
 
     def _clocks(self) -> Clocks:
-        """The clocks of the machine whose code runs."""
+        """Return the clocks of the executing process's machine."""
         return self.clocks("" if self.acting is None else self.acting.place)
 
     def _passed(self, point: str) -> None:
-        """A driver passes a point of the protocol. The process may be killed there."""
+        """Handle a failpoint reached by a driver. An armed fault may kill the process here."""
         process = self.acting
         if process is None or not process.alive:
             return
@@ -232,7 +235,7 @@ class SimulatedCluster:
 
     @contextmanager
     def surroundings(self) -> Iterator[None]:
-        """Change the interpreter as a run needs it. Afterwards end all processes, and restore it."""
+        """Install the global patches that a run needs. On exit, kill all processes and remove the patches."""
         with ExitStack() as stack:
             stack.callback(disarm_failpoints)
             watch_failpoints(self._passed)
@@ -258,7 +261,7 @@ class SimulatedCluster:
             yield
 
     def _watch_turns(self, stack: ExitStack, forms: AwaitingForms) -> None:
-        """A cut in the middle of a turn must hold the state from before it, so the oracles have to see each turn begin."""
+        """Report the start of each turn to the oracles: a cut during a turn must contain the state from before it."""
         begin_turn = AgentHost.begin_turn
 
         def watched(host: AgentHost, now: int) -> Turn | DeadLettered:
@@ -284,7 +287,7 @@ class SimulatedCluster:
     # --- participants -------------------------------------------------------------------------------------------------
 
     def start_participant(self, name: str) -> None:
-        """The next life of a participant."""
+        """Start a new process for a participant, unless it is absent or already running."""
         life = self.lives.get(name)
         if name in self.absent or (life is not None and life.alive and life.host is None) or self.fleet.waits(name):
             return
@@ -296,7 +299,7 @@ class SimulatedCluster:
         return self._life_numbers[name]
 
     def begin(self, life: ParticipantLife) -> None:
-        """Start a process. Beside another one of its name, it counts as that participant once it has a session."""
+        """Start a process. If another has the same name, the new one replaces it in `lives` once it has a session."""
         if life.host is None and self.participant(life.name) is None:
             self.lives[life.name] = life
         else:
@@ -308,9 +311,9 @@ class SimulatedCluster:
         return [] if name in self.spares else self.workload.agents(name)
 
     def goes_away(self, name: str, *, for_good: bool) -> bool:
-        """A participant dies and is not started again for now; returns whether it could."""
-        here = [each for each in self.participants if each not in self.absent]
-        if name in self.absent or len(here) < 2:
+        """Kill a participant without restarting it. Return False if it is already absent or is the last one."""
+        present = [participant for participant in self.participants if participant not in self.absent]
+        if name in self.absent or len(present) < 2:
             return False
         self.absent[name] = None
         if for_good:
@@ -335,7 +338,7 @@ class SimulatedCluster:
         return True
 
     def participant_ended(self, life: ParticipantLife) -> None:
-        """A process has ended by itself."""
+        """Clean up after a process that exited by itself, and schedule its restart."""
         replaced = life.host is not None or life in self.fleet.beside
         if life.ended == "left" and not self.options.deploys and not replaced:
             self.have_left[life.name] = None
@@ -372,10 +375,10 @@ class SimulatedCluster:
             self.world.after(self.options.latency_ns, self._random, line.cut, reason)
 
     def freeze_with_twin(self, name: str) -> ParticipantLife | None:
-        """A participant stops, as by SIGSTOP, and its supervisor starts another process in its place.
+        """Freeze a participant, as SIGSTOP does, and start a replacement process.
 
         Returns:
-            The frozen one; None: there is nobody to freeze.
+            The frozen process, or None if there is none to freeze.
         """
         life = self.lives.get(name)
         if life is None or not life.alive or life.asleep is not None or not life.ghost.session or life.host:
@@ -392,30 +395,32 @@ class SimulatedCluster:
             self._over(twin, "reset by peer")
 
     def stop_machine(self, name: str) -> None:
-        """A participant's machine has ended, with its process and with a frozen earlier one."""
+        """Power off the machine of a crashed participant: kill its frozen processes and lose unsynced writes."""
         for twin in self.frozen:
             if twin.name == name:
                 self._kill_twin(twin)
         self.disk_of(name).machine_stopped()
 
     def orders_seen(self, life: ParticipantLife, message: ToParticipant) -> None:
-        """Keep a message to a process, so that the next one can be given it, as if it had waited in a queue."""
+        """Remember a command, so that it can be redelivered to the participant's next process as a stale message."""
         name = life.name
         if isinstance(message, Registered):
             queued = self._queued.pop(name, None)
             if queued is not None and queued[0] != life.number and self._late_random.chance(self.late_orders, 1000):
                 self.probes.hit("order.of_dead_session")
-                for order in queued[1]:
-                    self.world.after(self._late_random.below(400 * MS), self._late_random, life.order_comes_late, order)
+                for command in queued[1]:
+                    self.world.after(
+                        self._late_random.below(400 * MS), self._late_random, life.order_comes_late, command
+                    )
         elif isinstance(message, Restore | StartEpoch | TopologyChanged):
-            number, orders = self._queued.get(name, (life.number, []))
-            orders = orders if number == life.number else []
-            self._queued[name] = (life.number, [*orders, message][-QUEUED_ORDERS:])
+            number, commands = self._queued.get(name, (life.number, []))
+            commands = commands if number == life.number else []
+            self._queued[name] = (life.number, [*commands, message][-QUEUED_ORDERS:])
 
     # --- coordinators -------------------------------------------------------------------------------------------------
 
     def start_coordinator(self, name: str) -> None:
-        """The next life of a coordinator."""
+        """Start a new process for a coordinator, unless it is already running."""
         before = self.log.lives.get(name)
         if self.options.one_url or (before is not None and before.alive):
             return
@@ -434,7 +439,7 @@ class SimulatedCluster:
             return not life.stopping and self.crash_participant(life.place, restart_ns)
         self.coordinator_deaths += 1
         if self._random.chance(1, 2):
-            # Its snapshot is some time old. Later entries come from the log again.
+            # Otherwise it restarts from an older snapshot, and reapplies the later entries from the log.
             self._dumps[name] = (life.ledger.dump(), life.applied)
         self.trace.note(self.world.now, name, "Crashed", f"again in {restart_ns / 1e6:.0f} ms")
         self.end_coordinator(life)
@@ -443,7 +448,7 @@ class SimulatedCluster:
         return True
 
     def end_coordinator(self, life: CoordinatorLife) -> None:
-        """A coordinator is gone, unless it was before."""
+        """Kill a coordinator process, if it is alive, and reset its connections."""
         if life.alive:
             life.die()
             self.store.died(life.name)
@@ -451,19 +456,22 @@ class SimulatedCluster:
                 self.world.after(self.options.latency_ns, self._random, line.cut, "reset by peer")
 
     def keep_dump(self, name: str, dump: tuple[str, int]) -> None:
-        """A coordinator's snapshot of its ledger, with so many entries, is durable."""
+        """Record a coordinator's durable ledger snapshot, given as (text, number of entries)."""
         self._dumps[name] = dump
 
     def unstored_part(self, leader: str, random: Prng) -> str:
-        """Key of a local snapshot in the epoch that this leader has just sealed; "" if the epoch may have its manifest already."""
+        """Pick a local snapshot to damage in the epoch that this leader has just sealed.
+
+        Return its key, or "" if there is no suitable one or the manifest may already be stored.
+        """
         life, history = self.log.lives.get(leader), self.oracles.history
         if life is None or life is not self.log.leader:
             return ""
         for record in reversed(life.ledger.epochs.open()):
             if record.state == "sealed":
                 key = snapshot_key(record.members[random.pick(sorted(record.members))].snapshot)
-                # A rollback needs an epoch that stays whole, and an idle member names its last snapshot again.
-                needs = ({each.key for each in walk_epoch(self.store.meant, epoch)} for epoch in self.operator.there())
+                # A rollback needs one intact epoch, and an idle member shares its snapshot between epochs.
+                needs = ({item.key for item in walk_epoch(self.store.meant, epoch)} for epoch in self.operator.there())
                 if self.options.recovery and all(key in keys for keys in needs):
                     return ""
                 stored = self.store.visible(manifest_key(record.epoch)) is not None
@@ -479,7 +487,7 @@ class SimulatedCluster:
             self.crash_coordinator(who, restart)
 
     def power_cut(self, restart_ns: int) -> bool:
-        """The power fails, for a cluster that runs on one machine."""
+        """Simulate a power failure of a cluster that runs on one machine."""
         for name in self.participants:
             self.crash_participant(name, restart_ns)
             self.stop_machine(name)
@@ -499,7 +507,7 @@ class SimulatedCluster:
         return disk
 
     def log_faults_to_come(self) -> int:
-        """How many writes and syncs of logs are still to fail. Each waits for its disk's next use, also in a healed world."""
+        """Count the armed log write and sync failures. Each fires on its disk's next use, even after `heal`."""
         logs = [disk.logs[LOG_NAME] for disk in self._disks.values() if LOG_NAME in disk.logs]
         return sum(bool(files.fail_next_sync) + bool(files.fail_next_append) for files in logs)
 
@@ -509,10 +517,10 @@ class SimulatedCluster:
     # --- control connections ------------------------------------------------------------------------------------------
 
     def new_line(self, client: Client, coordinator: CoordinatorLife) -> ControlLine:
-        """A connection is made."""
+        """Open a control connection."""
         self._line_number += 1
         line = ControlLine(self._line_number, client, coordinator, self.limits.window)
-        self.lines = [each for each in self.lines if each.open]
+        self.lines = [existing for existing in self.lines if existing.open]
         self.lines.append(line)
         return line
 
@@ -550,12 +558,12 @@ class SimulatedCluster:
         return "listens"
 
     def block_control(self, participant: str, coordinator: str) -> None:
-        """A partition between a participant and a coordinator ("": all of them)."""
+        """Partition a participant from a coordinator ("" means all coordinators)."""
         key = (participant, coordinator)
         self._control_blocks[key] = self._control_blocks.get(key, 0) + 1
 
     def unblock_control(self, participant: str, coordinator: str) -> None:
-        """It is over."""
+        """Remove one partition added by `block_control`."""
         key = (participant, coordinator)
         self._control_blocks[key] -= 1
         if not self._control_blocks[key]:
@@ -571,28 +579,28 @@ class SimulatedCluster:
         return bool(self._hanging) and bool(self._hanging.get("") or self._hanging.get(name))
 
     def drivers_stuck(self, name: str) -> bool:
-        """The store hangs from now on for one process ("": for all)."""
+        """Make store calls hang for one process ("" means all processes)."""
         self._hanging[name] = self._hanging.get(name, 0) + 1
         return True
 
     def drivers_freed(self, name: str) -> None:
-        """The store works again. Calls that had begun continue, at different moments."""
+        """Undo `drivers_stuck`. Blocked calls resume at random times."""
         self._hanging[name] -= 1
         if not self._hanging[name]:
             del self._hanging[name]
         parked, self._parked = self._parked, []
-        for who, go_on in parked:
+        for who, resume in parked:
             if self.hangs(who):
-                self._parked.append((who, go_on))
+                self._parked.append((who, resume))
             elif self._stays_lost(who):
                 self.probes.hit("driver.thread_lost")
             else:
-                self.world.after(self._park_random.below(200 * MS), self._park_random, go_on)
+                self.world.after(self._park_random.below(200 * MS), self._park_random, resume)
 
     def _stays_lost(self, who: str) -> bool:
-        """Whether a thread hangs for ever, as with a mount that is gone. Only a few do, and only in worlds where drivers soon give up."""
+        """Decide whether a thread hangs forever, as on a dead mount. Few do, and only with short store timeouts."""
         lives = [self.participant(who), *self.coordinators()]
-        life = next((each for each in lives if each is not None and each.name == who), None)
+        life = next((process for process in lives if process is not None and process.name == who), None)
         own_disk = self.workload.outside_world or self.options.recovery
         if isinstance(life, ParticipantLife) and (own_disk or life.driver is None):  # a start looks for a folder
             return False  # these threads also write to the process's own disk, and a disk must not hang for ever
@@ -605,12 +613,12 @@ class SimulatedCluster:
         self.lost_threads[key] = self.lost_threads.get(key, 0) + 1
         return True
 
-    def park(self, who: str, go_on: Callable[[], None]) -> None:
-        """A thread hangs."""
-        self._parked.append((who, go_on))
+    def park(self, who: str, resume: Callable[[], None]) -> None:
+        """Suspend a thread until the store works again for process `who`."""
+        self._parked.append((who, resume))
 
     def half_open_control(self, name: str) -> bool:
-        """A participant's control connection carries nothing any more. Each end has to find out by itself."""
+        """Make a participant's control connection drop everything silently. Each end must detect that itself."""
         life = self.participant(name)
         line = life.dialer.line if life is not None else None
         if line is None:
@@ -619,12 +627,12 @@ class SimulatedCluster:
         return True
 
     def bad_client(self, name: str) -> bool:
-        """A client with a participant's token breaks the rules of the control connection."""
+        """Connect a client that has this participant's access token and violates the control protocol."""
         self._bad_clients += 1
         return BadClient(self, name, self._bad_clients).begin()
 
     def stop_in_order(self, name: str) -> bool:
-        """Tell a process to end ("": the leader's). It is started again."""
+        """Stop a process gracefully ("" means the leader). It is restarted afterwards."""
         if name not in self.targets:
             return self._stop_coordinator(name)
         life = self.participant(name)
@@ -644,14 +652,14 @@ class SimulatedCluster:
 
     def _stop_coordinator(self, name: str) -> bool:
         wanted = self.log.lives.get(name) if name else self.log.leader
-        life = next((each for each in self.coordinators() if each is wanted), None)
+        life = next((process for process in self.coordinators() if process is wanted), None)
         if life is None or life.stopping:
             return False
         life.enter(life.stop)
         return True
 
     def coordinator_stopped(self, life: CoordinatorLife) -> None:
-        """A process has ended in order. It is started again."""
+        """Schedule the restart of a coordinator that has shut down gracefully."""
         if life.alive:
             self.crash_coordinator(life.name, 50 * MS + self._park_random.below(SECOND))
 
@@ -660,7 +668,7 @@ class SimulatedCluster:
     def wall(self, name: str) -> int:
         """A machine's wall clock, ns; it may jump."""
         if self.recorded is not None and not self.ghost.rollbacks.count:
-            # A moment's time stands still while the cluster starts. Otherwise its timers would lose that time.
+            # Hold the clock at the recorded epoch's time during startup, so that its timers keep their remaining time.
             self.wall_at_start = self.recorded.started_at - self.world.now
         return self.wall_at_start + self.world.now + self._wall_jump.get(name, 0)
 
@@ -669,7 +677,7 @@ class SimulatedCluster:
         return Clocks(self.wall(name), 1 + self.world.now, f"boot of {name}")
 
     def jump_wall(self, name: str, by_ns: int) -> None:
-        """Set a wall clock."""
+        """Shift a machine's wall clock."""
         self._wall_jump[name] = self._wall_jump.get(name, 0) + by_ns
 
     # --- the end of faults --------------------------------------------------------------------------------------------
@@ -684,7 +692,7 @@ class SimulatedCluster:
         self.operator.heal()
         for name in list(self.absent):
             if name in self.lasting:
-                if self.participant(name) is None:  # else it has a stand-in
+                if self.participant(name) is None:  # otherwise a recovery worker is running for it
                     self.lives.pop(name, None)
             elif self.operator.gives_up(name):
                 self.world.after(GIVEN_UP_NS, self._random, self.comes_back, name)
@@ -705,7 +713,7 @@ class SimulatedCluster:
         for twin in self.frozen:
             if twin.asleep is not None:
                 twin.resume()
-            # If the frozen process still has its session, its successor waits for that. An operator decides.
+            # The replacement waits while the frozen process holds the session, so kill that one as an operator would.
             self.world.after(KILLED_TWIN_NS, self._random, self._kill_twin, twin)
         for name in self.participants:
             participant = self.lives.get(name)
@@ -722,12 +730,12 @@ class SimulatedCluster:
         """The highest incarnation on a participant's disk."""
         return self.entered.get(life.name, 0)
 
-    # --- looking ------------------------------------------------------------------------------------------------------
+    # --- queries ------------------------------------------------------------------------------------------------------
 
     def coordinators(self) -> list[CoordinatorLife]:
         """The processes of coordinators that are alive."""
-        found = [self.log.lives.get(name) for name in self.log.names]
-        return [life for life in found if life is not None and life.alive]
+        processes = [self.log.lives.get(name) for name in self.log.names]
+        return [life for life in processes if life is not None and life.alive]
 
     def participant(self, name: str) -> ParticipantLife | None:
         """The process of a participant that is alive."""
@@ -735,15 +743,15 @@ class SimulatedCluster:
         return life if life is not None and life.alive else None
 
     def all_members(self) -> bool:
-        """Every participant is a member, with one topology among them, and a leader is at work."""
+        """Whether there is an active leader and all participants are members of the same topology."""
         leader = self.log.leader
         if leader is None or not leader.alive or not leader.machine.leading:
             return False
         topology = leader.ledger.state.topology
         if any(name not in self.lasting for name in self.absent):
             return False
-        here = len(self.participants) - len(self.absent)
-        if len(topology.members) != here or leader.ledger.participants.topology_is_stale:
+        present = len(self.participants) - len(self.absent)
+        if len(topology.members) != present or leader.ledger.participants.topology_is_stale:
             return False
         if not leader.ledger.state.incarnation_begun or self.fleet.unfinished(leader.ledger.state):
             return False
@@ -769,7 +777,7 @@ class SimulatedCluster:
         )
 
     def idle(self) -> bool:
-        """Nothing is on its way and nobody has anything to do."""
+        """Whether no message is in flight and no participant has work."""
         if self.options.recovery and not all(life.member for life in self.lives.values()):
             return False  # a rollback is under way
         return all(
@@ -793,7 +801,7 @@ class _TraceHandler(logging.Handler):
         self._cluster = cluster
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Note a log line."""
+        """Add a log record to the trace."""
         process = self._cluster.acting
         if process is not None and process.alive:
             self._cluster.trace.note(process.now, process.name, f"log {record.levelname}", record.getMessage())

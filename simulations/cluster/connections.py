@@ -1,8 +1,8 @@
-"""The connections of simulated participants to their database (`Options.database`). All above them is the product's code.
+"""Simulated database connections for participants (`Options.database`). The layers above them are production code.
 
-That code blocks: it holds a lock, waits for an answer, and pauses between attempts. So where a statement may have to wait, its work
-runs in a real thread, but only while the world waits for that thread. Other work runs in one event, which costs much less. Calls from
-the event loop itself cannot wait, so they meet no fault.
+That code blocks: it holds a lock, waits for responses and sleeps between retries. Work that may have to wait therefore
+runs in a real thread, in lockstep with the simulator, so that only one of the two runs at a time. Other work runs
+within a single event, which is much cheaper. Calls from the event loop cannot wait, so they get no faults.
 """
 
 from __future__ import annotations
@@ -39,10 +39,10 @@ if TYPE_CHECKING:
 
 URL: Final = "postgresql://simulated/fleet"
 _SLOW: Final = 16
-"""One in so many pieces of work is slow without a fault, so that other events come between its statements."""
+"""One in this many jobs is slow even without a fault, so that other events interleave with its statements."""
 _SLOW_NS: Final = 30 * MS
 _BROKEN_NS: Final = SECOND
-"""Within this time a process learns that its connection is broken, and the server gets what was on its way."""
+"""Maximum delay until a process detects a broken connection, and until the server gets an in-flight statement."""
 
 
 class Broken(Failed):
@@ -59,19 +59,19 @@ class Server:
         self.writers: dict[str, list[ParticipantLife]] = {}
         """Participant -> the processes that have become the writer of its log, in order."""
         self.down: list[str] = []
-        """Machines that do not reach it; "": all."""
+        """Machines that cannot reach the database; "" means all."""
         self.unheard = 0
-        """Chances in 1,000 that a connection breaks during a statement."""
+        """Probability, per 1,000, that a connection breaks during a statement."""
         self.hanging: list[Future[None]] = []
-        """For the statements that wait for the end of an outage."""
+        """One future per statement that is waiting for an outage to end."""
         self._threads: list[_Thread] = []
-        """Those that have not ended."""
+        """Unfinished lockstep threads."""
 
     def apply(self, stack: ExitStack) -> None:
-        """Give the product these connections, virtual time, and names that follow from the seed."""
+        """Patch the product to use these connections, virtual time and seeded identifiers."""
         cluster = self.cluster
         random = Random(f"{cluster.options.seed} {cluster.name}")  # noqa: S311 - not a secret
-        chance = SimpleNamespace(
+        seeded_secrets = SimpleNamespace(
             token_hex=lambda size: random.randbytes(size).hex(), randbits=random.getrandbits, urandom=random.randbytes
         )
 
@@ -84,10 +84,10 @@ class Server:
             (database, "time", SimpleNamespace(monotonic=lambda: cluster.world.now / SECOND, sleep=self._sleep)),
             (folder, "_refuse_own_log", lambda _: None),
             (folder.DatabaseFolder, "_make", _without_local_files),
-            (database, "secrets", chance),
-            (postgres_ledger, "secrets", chance),
-            (ledger_client, "os", chance),
-            *((each, "time_ns", wall) for each in (backend, ledger_client)),
+            (database, "secrets", seeded_secrets),
+            (postgres_ledger, "secrets", seeded_secrets),
+            (ledger_client, "os", seeded_secrets),
+            *((target, "time_ns", wall) for target in (backend, ledger_client)),
         ):
             stack.callback(setattr, module, name, getattr(module, name))
             setattr(module, name, value)
@@ -102,7 +102,7 @@ class Server:
         return Connection(self, life, log)
 
     def is_down(self, process: Process) -> bool:
-        """Whether this process does not reach it."""
+        """Whether the database is unreachable from this process."""
         return "" in self.down or process.place in self.down
 
     def delays(self, process: Process) -> bool:
@@ -110,10 +110,10 @@ class Server:
         return self.is_down(process) or any(thread.life is process and not thread.ended for thread in self._threads)
 
     def go_on(self) -> None:
-        """An outage has ended."""
+        """Wake the blocked statements after an outage."""
         hanging, self.hanging = self.hanging, []
-        for each in hanging:
-            self.cluster.world.after(self.random.below(200 * MS), self.random, each.set_result, None)
+        for waiter in hanging:
+            self.cluster.world.after(self.random.below(200 * MS), self.random, waiter.set_result, None)
 
     def heal(self) -> None:
         """End all faults."""
@@ -123,19 +123,19 @@ class Server:
     # --- threads ------------------------------------------------------------------------------------------------------
 
     def lets_wait(self, process: Process) -> bool:
-        """Whether the next work of a process needs a thread that can wait. Another such thread may hold the lock."""
+        """Whether a process's next job needs a lockstep thread, for example because another one may hold the lock."""
         if process.name not in self.cluster.participants:
             return False
-        self._threads = [each for each in self._threads if not each.ended]
-        if self.is_down(process) or self.unheard or any(each.life is process for each in self._threads):
+        self._threads = [thread for thread in self._threads if not thread.ended]
+        if self.is_down(process) or self.unheard or any(thread.life is process for thread in self._threads):
             return True
         return not self.cluster.healing and self.random.chance(1, _SLOW)
 
-    def run(self, process: Process, work: Callable[[], Any], then: Callable[[Any], None]) -> None:
-        """Begin work in such a thread. `then` gets its result, unless the process dies first."""
+    def run(self, process: Process, work: Callable[[], Any], on_result: Callable[[Any], None]) -> None:
+        """Start `work` in a lockstep thread. `on_result` receives its result, unless the process dies first."""
         thread = _Thread(cast("ParticipantLife", process), work)
         self._threads.append(thread)
-        thread.future.add_done_callback(lambda ended: then(ended.result()))
+        thread.future.add_done_callback(lambda ended: on_result(ended.result()))
         thread.advance()
 
     def _sleep(self, seconds: float) -> None:
@@ -149,7 +149,7 @@ class Server:
 
 
 class Connection:
-    """In place of `protocol.postgres.connection.Connection`."""
+    """Replaces `protocol.postgres.connection.Connection`."""
 
     error = Failed
     where = URL
@@ -170,11 +170,11 @@ class Connection:
         self.is_open = False
 
     def explain(self, error: Exception) -> tuple[str, bool, bool]:
-        """An error's text, whether it may pass, and whether a start should wait for that."""
+        """Return an error's text, whether it is transient, and whether startup should wait for it to clear."""
         return str(error), isinstance(error, Broken), isinstance(error, Broken)
 
     def execute(self, statement: str, values: Values) -> Rows:
-        """Send a statement. Once it is sent, it arrives whatever becomes of its process."""
+        """Send a statement. Once sent, it can reach the server even if its process dies."""
         server, world, random = self._server, self._life.world, self._server.random
         if not self._life.alive:
             raise ProcessDied
@@ -230,12 +230,12 @@ class _Thread(Lockstep):
         super().__init__(life.loop, work, 0)
 
     def advance(self) -> None:
-        """The thread may kill its process at a failpoint, and that reaches the loops of a stand-in and its host."""
+        """Run the thread with access to related loops: a failpoint may also kill recovery workers and coordinators."""
         with ExitStack() as stack:
             for stand_in in self.life.cluster.fleet.stand_ins:
-                for each in (stand_in, cast("ParticipantLife", stand_in.host)):
-                    if each is not self.life:
-                        stack.enter_context(each.loop.lent_to(self))
+                for process in (stand_in, cast("ParticipantLife", stand_in.host)):
+                    if process is not self.life:
+                        stack.enter_context(process.loop.lent_to(self))
             for worker in (self.life, self.life.host):
                 if worker is not None and worker.coordinator is not None:
                     stack.enter_context(worker.coordinator.loop.lent_to(self))
@@ -243,7 +243,7 @@ class _Thread(Lockstep):
 
 
 class _Lock:
-    """A reentrant lock for those threads. A call from the event loop only reads, and does not wait for it."""
+    """A reentrant lock for lockstep threads. Calls from the event loop only read, so they bypass it."""
 
     def __init__(self) -> None:
         self._holders: list[threading.Thread] = []
@@ -271,5 +271,5 @@ def _wait_for(answer: Future[Any]) -> Any:  # noqa: ANN401 - the future's own
     return cast("_Thread", threading.current_thread()).wait_for(answer)
 
 
-def _without_local_files(made: folder.DatabaseFolder, _root: Path | None, participant: str) -> None:
-    made.path = ROOT / participant
+def _without_local_files(instance: folder.DatabaseFolder, _root: Path | None, participant: str) -> None:
+    instance.path = ROOT / participant

@@ -1,7 +1,8 @@
-"""A simulated coordinator: the product's ledger, leader's machine and `Driver` with its hub, as the service has them.
+"""A simulated coordinator: the production ledger, leader state machine, `Driver` and connection hub.
 
-The replicated log, the participants' sockets, the store, threads and clocks are simulated. When it dies, its memory is lost, and the
-committed log is not. After a restart it begins with its newest snapshot of the ledger, and applies later entries again.
+The replicated log, sockets, store, threads and clocks are simulated. A crash loses the process's memory but not the
+committed log. After a restart the coordinator loads its latest ledger snapshot and reapplies the later entries.
+In names, a *life* is one process instance and a *line* is a control connection.
 """
 
 from __future__ import annotations
@@ -66,11 +67,11 @@ if TYPE_CHECKING:
 COMPACTED_EVERY: Final = 32
 """Entries between two compactions."""
 PACE = Pace(epochs=1, pause_ns=100_000_000, retry_ns=500_000_000, period_ns=1_000_000_000, vain_rounds=8)
-"""A run lasts seconds, so the collector hardly rests. A put may be five of its periods late."""
+"""Garbage collection runs almost continuously, since a run lasts seconds. A put may arrive five periods late."""
 
 
 class ProcessClock(Clock):
-    """A coordinator's time: its process's."""
+    """The virtual clock of a coordinator process."""
 
     def __init__(self, life: CoordinatorLife) -> None:
         self._life = life
@@ -83,14 +84,14 @@ class ProcessClock(Clock):
 
 
 class WatchedLeader:
-    """The leader's machine. It also tells the trace and the oracles of its events."""
+    """Wraps the leader state machine and reports its events to the trace and the oracles."""
 
     def __init__(self, leader: Leader, life: CoordinatorLife) -> None:
         self._leader = leader
         self._life = life
         self._reports = HeardReports(life.ledger)
         self._forsaking: set[int] = set()
-        """Epochs at whose manifest's key it has tried to put a tombstone."""
+        """Epochs that the leader has tried to abandon by writing a tombstone in place of the manifest."""
 
     def step(self, event: Event, now: Instant) -> tuple[Effect, ...]:
         effects = self._leader.step(event, now)
@@ -118,12 +119,12 @@ class WatchedLeader:
         return self._leader.leading
 
     def __getattr__(self, name: str) -> object:
-        """The API reads more of the machine."""
+        """Delegate the other attributes, which the API reads."""
         return getattr(self._leader, name)
 
 
 class WatchedDriver(Driver):
-    """The product's driver. It also tells the oracles what it has read from the store."""
+    """The production driver, extended to report its store reads to the oracles."""
 
     life: CoordinatorLife
     heads: HeadsRead
@@ -135,7 +136,7 @@ class WatchedDriver(Driver):
         super().leadership_changed(leads, term)
 
     async def _assemble(self, order: AssembleCut) -> None:
-        # In a later leadership it has forgotten what the judge has seen.
+        # Check only the first leadership: in later ones the driver has dropped reads that the oracle remembers.
         if self._leaderships == 1 and self.heads.is_at_rest(order.request, self.life.ledger.state.committed):
             self._at_rest = order
         await super()._assemble(order)
@@ -144,17 +145,17 @@ class WatchedDriver(Driver):
         cluster, rotten = self.life.cluster, self.life.store.rotten
         rotten.clear()
         self.life.store.got.clear()
-        found = super()._assemble_now(order)
+        result = super()._assemble_now(order)
         if rotten:
             cluster.rotten_reads.add(order.epoch)
             cluster.probes.hit("rot.noticed_by_assembler")
-        if isinstance(found, CutAssembled):
-            # A member table that was read wrong is noticed, too: it is put again.
-            again = snapshot_key(digest(found.table)) if found.table else ""
-            check_noticed(cluster, order.epoch, [key for key in rotten if key != again])
+        if isinstance(result, CutAssembled):
+            # A corrupt read of the member table counts as detected, because the table is rewritten.
+            rewritten_key = snapshot_key(digest(result.table)) if result.table else ""
+            check_noticed(cluster, order.epoch, [key for key in rotten if key != rewritten_key])
             if cluster.options.bucket:
                 self.heads.passed(order.request, self.life.store.got, at_rest=order is self._at_rest)
-        return found
+        return result
 
 
 class SimulatedGroup:
@@ -183,7 +184,7 @@ class SimulatedGroup:
                 del self._waiting[identity]
 
     def answered(self, identity: tuple[str, int], answer: str | Exception) -> None:
-        """The outcome of a command, from the log."""
+        """Complete the pending submissions of a command with its result or error."""
         for future in self._waiting.get(identity, ()):
             if not future.done():
                 if isinstance(answer, str):
@@ -204,14 +205,14 @@ class CoordinatorLife(Process):
         place: str = "",
         is_unrivalled: Callable[[int], bool] | None = None,
     ) -> None:
-        """Start.
+        """Create the process.
 
         Args:
-            cluster: Where it lives.
-            name: Of the coordinator.
-            number: Of this life, from 1.
-            dump: Snapshot of a ledger, and how many entries it has.
-            place: The participant of which it is a thread; "": it has a machine of its own.
+            cluster: The cluster that it belongs to.
+            name: The coordinator id.
+            number: The instance number, counting starts from 1.
+            dump: A ledger snapshot, and the number of entries that it covers.
+            place: The participant in which it runs as a thread, or "" if it has its own machine.
             is_unrivalled: See `Leader`.
         """
         super().__init__(cluster.world, stream(cluster.options.seed, f"coordinator:{name}"), name)
@@ -287,7 +288,7 @@ class CoordinatorLife(Process):
         self.number = number
         self.stopping = False
         self._hub_counts: dict[str, int] = {}
-        """Counts of the hub that are probes."""
+        """Last seen values of the hub's counters. Each increase is reported as a coverage probe."""
         self.service = None if cluster.api is None else cluster.api.service(self)
 
     def _make_group(self, _number: int, /) -> Group:
@@ -317,13 +318,13 @@ class CoordinatorLife(Process):
 
     def _fences(self) -> dict[str, Fence]:
         cluster = self.cluster
-        found: dict[str, Fence] = {"store": StoreFence(self.store, cluster.name)}
+        fences: dict[str, Fence] = {"store": StoreFence(self.store, cluster.name)}
         if "receipts" in cluster.fences:
-            found["receipts"] = SinkFence(cluster)
-        return found
+            fences["receipts"] = SinkFence(cluster)
+        return fences
 
     def point(self, name: str) -> None:
-        """Pass a point of the protocol."""
+        """Pass a failpoint, where an armed fault may kill the process."""
         self.cluster.probes.point(name, self.name)
 
     def die(self) -> None:
@@ -357,7 +358,7 @@ class CoordinatorLife(Process):
     # --- the log ------------------------------------------------------------------------------------------------------
 
     def apply_through(self, index: int) -> None:
-        """Apply entries of the log up to this many. It runs as a callback of the loop, in the log's order."""
+        """Schedule applying the first `index` log entries, in log order."""
         self.loop.call_soon(self._apply, index)
 
     def _apply(self, index: int) -> None:
@@ -367,7 +368,7 @@ class CoordinatorLife(Process):
             self.entry_applied(text, self.ledger.apply(text), old=self.applied < self.found)
 
     def entry_applied(self, text: str, answer: str, *, old: bool) -> None:
-        """Its ledger has applied the next entry."""
+        """Notify the ground truth, the driver and the API that the ledger has applied the next entry."""
         log = self.cluster.log
         command, result = log.commands[self.applied], log.result_of(answer)
         self.applied += 1
@@ -401,7 +402,7 @@ class CoordinatorLife(Process):
                 return
 
     def install(self, leader: CoordinatorLife) -> None:
-        """The leader sends a snapshot in place of entries that it has compacted."""
+        """Install the leader's snapshot instead of entries that it has compacted."""
         if self.leads_in is None and leader.alive and leader.applied > self.applied:
             self.ledger.load(leader.ledger.dump())
             self.applied = leader.applied
@@ -410,7 +411,7 @@ class CoordinatorLife(Process):
                 self.service.replica_changed()
 
     def became_leader(self, term: int, index: int) -> None:
-        """The group made this one its leader."""
+        """Catch up to `index`, then take over as leader."""
         self.apply_through(index)
         self.loop.call_soon(self._leads, term)
 
@@ -419,7 +420,7 @@ class CoordinatorLife(Process):
         self.driver.leadership_changed(True, term)  # noqa: FBT003 - the shape of the group's callback
 
     def lost_leadership(self, leader: str, term: int) -> None:
-        """It learns that another one leads, and since which term."""
+        """Handle the news that another coordinator leads in `term`."""
         self.loop.call_soon(self._lost, term)
 
     def _lost(self, term: int) -> None:
@@ -430,7 +431,7 @@ class CoordinatorLife(Process):
             self.driver.leader_known()
 
     def leader_known(self, leader: str) -> None:
-        """It learns who leads."""
+        """Notify the driver that the leader is known."""
         self.loop.call_soon(self.driver.leader_known)
 
     def command_refused(self, identity: tuple[str, int]) -> None:
@@ -460,7 +461,7 @@ class CoordinatorLife(Process):
         task.add_done_callback(self._conversed)
 
     def _conversed(self, task: asyncio.Future[Any]) -> None:
-        # As aiohttp has it: a handler that ran out of time, or whose client has gone, has no bug.
+        # As in aiohttp, a timeout or a disconnected client is not a bug in the handler.
         for name, count in self.driver.hub.counts.items():
             if count > self._hub_counts.get(name, 0):
                 self._hub_counts[name] = count
@@ -477,7 +478,7 @@ class CoordinatorLife(Process):
             check_one_connection(self.name, self.driver.hub)
 
     def told_busy(self, session: int, message: Busy) -> None:
-        """A watchdog has spoken for a session. The hub learns of it, too, as from the API."""
+        """Deliver a watchdog's liveness report for a session to the hub and the leader, as the API does."""
         self.loop.call_soon(self.driver.hub.busy, session, message)
         self.feed(ParticipantBusy(session=session))
 
@@ -488,17 +489,17 @@ class CoordinatorLife(Process):
         if socket is not None:
             socket.lost(reason)
 
-    # --- the end in order ---------------------------------------------------------------------------------------------
+    # --- graceful shutdown --------------------------------------------------------------------------------------------
 
     def stop(self) -> None:
-        """SIGTERM."""
+        """Start a graceful shutdown, as on SIGTERM."""
         if not self.stopping:
             self.stopping = True
             stop = self._stop if self.service is None else self.service.stop
             self.loop.create_task(stop(), name="stop").add_done_callback(self._stopped)
 
     async def _stop(self) -> None:
-        """End in the same order as `Service`."""
+        """Shut the components down in the same sequence as `Service`."""
         self.driver.hub.end()
         await self.driver.close()
 

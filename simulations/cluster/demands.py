@@ -1,4 +1,7 @@
-"""L7 for drivers: nothing is left behind. In a quiet cluster a driver has the same connections, tasks and threads, whatever happened before."""
+"""Checks that drivers leak no resources (property L7) and repair damaged objects (L11).
+
+In an idle cluster a driver's connections, tasks and threads must be bounded, whatever faults happened before.
+"""
 
 from __future__ import annotations
 
@@ -13,12 +16,12 @@ if TYPE_CHECKING:
     from simulations.cluster.cluster import SimulatedCluster
 
 PARTICIPANT_TASKS_MAX: Final = 12
-"""Tasks of a participant: its main program, the control connection with writer and heartbeat, and an open epoch with its uploads."""
+"""Enough for the main program, the control connection's writer and heartbeat, and an open epoch with its uploads."""
 _BOUND_NS: Final = 90 * SECOND
 
 
 def check_one_connection(name: str, hub: ParticipantHub) -> None:
-    """A session has at most one connection that is not being closed. Otherwise its messages could arrive twice.
+    """Check that each session has at most one active connection. Otherwise its messages could arrive twice.
 
     Raises:
         Violation: L7.
@@ -36,40 +39,40 @@ def check_one_connection(name: str, hub: ParticipantHub) -> None:
 
 
 def demand_nothing_left(cluster: SimulatedCluster) -> None:
-    """L7: connections, requests, threads and tasks of the drivers come down to what a quiet cluster needs.
+    """Run until the drivers' connections, requests, threads and tasks drop to idle levels.
 
     Raises:
-        LivenessViolation: They do not.
+        LivenessViolation: A resource has leaked (L7).
     """
     if not cluster.world.run(cluster.world.now + _BOUND_NS, until=lambda: not _left(cluster)):
         raise LivenessViolation("L7", f"left behind in a quiet cluster: {_left(cluster)}")
 
 
 def demand_scrub(cluster: SimulatedCluster) -> None:
-    """L11, where the scrub is quick: drivers heal damage. This damages the store, so it comes last.
+    """In runs with frequent scrubs, check that drivers repair stored objects. This damages the store, so call it last.
 
     Raises:
-        LivenessViolation: They do not.
+        LivenessViolation: The damage is not repaired (L11).
     """
-    # The store has the only copy of a sleeping agent. Epochs need not commit beside agents that never rest.
+    # The store has the only copy of a sleeping agent. Epochs need not commit while agents are never idle.
     if cluster.limits.quick_scrub and cluster.workload.comes_to_rest and cluster.workload.idle_after is None:
         demand_healed(cluster)
 
 
 def _left(cluster: SimulatedCluster) -> str:
-    """What a driver still has and should not, in words; "": nothing."""
+    """Describe the first leaked resource, or return "" if there is none."""
     leader = cluster.log.leader
     for coordinator in cluster.coordinators():
         driver = coordinator.driver
-        most = len(cluster.participants) if coordinator is leader else 0
-        if driver.hub.open_count > most:
+        limit = len(cluster.participants) if coordinator is leader else 0
+        if driver.hub.open_count > limit:
             return (
                 f"{coordinator.name} has {driver.hub.open_count} connections, {driver.hub.bound_count} with a session"
             )
         if driver._requests:  # noqa: SLF001 - as above
             return f"{coordinator.name} has requests without an answer: {list(driver._requests)}"  # noqa: SLF001 - as above
         busy = driver.store_threads_busy - cluster.lost_threads.get((coordinator.name, coordinator.number), 0)
-        if busy > 2:  # one epoch's
+        if busy > 2:  # one open epoch needs two
             return f"{coordinator.name} has {busy} threads in the store"
     if not cluster.workload.comes_to_rest:
         return ""  # its handlers may have any number of tasks

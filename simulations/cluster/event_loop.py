@@ -1,17 +1,18 @@
-"""An asyncio event loop on virtual time: for handlers that await, in a simulated participant.
+"""An asyncio event loop that runs on virtual time inside a simulated process.
 
 Theory of operation:
-    * A loop belongs to one `Process`, and has no thread, selector or clock. Its time is the process's, and each callback is an event of
-      the world. So a marker or a crash can come between any two steps of a task.
-    * Callbacks run in the order that asyncio promises. It promises none for steps of different tasks, so the seed draws one of those at
-      the head of the queue. Tasks are numbered, because a task group walks through its set of tasks by address.
-      A turn that runs again relies on the order that asyncio really keeps, first in, first out. `in_order` switches to it.
-    * ``asyncio.to_thread`` runs a function at once, in line. A call from a real thread is refused. A socket, process or signal raises
-      `RealWorldError` and ends the run, so that no failure policy can hide it.
-    * When a process is killed, none of its callbacks runs any more. Even ``finally`` blocks of its tasks wait for `close`, when the run is
-      over.
+    * A loop belongs to one `Process` and has no thread, selector or clock of its own. Each callback is a simulator
+      event, so a marker or a crash can occur between any two steps of a task.
+    * Callbacks run in the order that asyncio guarantees. It guarantees none between different tasks, so the seed picks
+      among the task steps at the head of the queue. Tasks are numbered, because a task group iterates over a set of
+      tasks that is otherwise ordered by memory address.
+    * Replaying a turn relies on asyncio's actual FIFO order. `in_order` enables it.
+    * ``asyncio.to_thread`` runs its function inline. Calls from real threads are rejected. Using a socket, subprocess
+      or signal raises `RealWorldError` and fails the run, so that no failure policy can hide it.
+    * After a process is killed, none of its callbacks runs. Even its tasks' ``finally`` blocks wait for `close`, at the
+      end of the run.
 
-Source: BaseEventLoop of Python 3.11, of which private names are used: `_asyncgen_finalizer_hook` and the hooks of handles.
+Based on Python 3.11's BaseEventLoop. It uses private names: `_asyncgen_finalizer_hook` and the hooks of handles.
 """
 
 from __future__ import annotations
@@ -71,7 +72,7 @@ _SECONDS_MAX: Final = 1e9
 
 
 class RealWorldError(RuntimeError):
-    """A handler wanted something that a simulated world does not have: a socket, a process, a thread that calls back."""
+    """A handler used something that the simulator does not provide: a socket, a subprocess or a real thread."""
 
 
 class SimulatedTask(asyncio.Task[Any]):
@@ -81,7 +82,7 @@ class SimulatedTask(asyncio.Task[Any]):
 
 
 class _OrderedTask(SimulatedTask):
-    """A task whose place in a set depends on its number, and not on its address."""
+    """A task that hashes by serial number, so that set order is deterministic."""
 
     def __init__(self, coro: Any, *, loop: SimulatedLoop, **options: Any) -> None:  # noqa: ANN401 - asyncio's own
         self.serial = loop._serial  # noqa: SLF001 - asyncio puts it into a set at once
@@ -92,14 +93,14 @@ class _OrderedTask(SimulatedTask):
 
 
 class SimulatedLoop(base_events.BaseEventLoop):
-    """The event loop of one process, for one life."""
+    """The event loop of one process instance."""
 
     def __init__(self, process: Process, random: Prng, *, step_ns: int) -> None:
-        """Make an idle loop.
+        """Create an idle loop.
 
         Args:
-            process: Whose it is.
-            random: Draws among steps of tasks.
+            process: The owning process.
+            random: Chooses among runnable tasks.
             step_ns: Virtual time that a callback takes.
         """
         super().__init__()
@@ -122,7 +123,7 @@ class SimulatedLoop(base_events.BaseEventLoop):
         self.steps = 0
         """Callbacks that have run."""
         self.in_order = False
-        """Steps of tasks come in the order of the queue, too."""
+        """If true, task steps also run in FIFO order."""
         self.set_task_factory(self._new_task)
 
     # --- driven by the world ------------------------------------------------------------------------------------------
@@ -150,10 +151,10 @@ class SimulatedLoop(base_events.BaseEventLoop):
             self._thread = own
 
     def check(self) -> None:
-        """Raise an error that the agent's code must not have hidden.
+        """Raise the error recorded by `fail`, even if the agent's code caught it.
 
         Raises:
-            RealWorldError: A handler reached for the real world.
+            RealWorldError: A handler attempted real I/O.
         """
         if self._problem is not None:
             problem, self._problem = self._problem, None
@@ -171,7 +172,7 @@ class SimulatedLoop(base_events.BaseEventLoop):
             process.world.at(process.now, self._random, process.enter, self._step)
 
     def _step(self) -> None:
-        """One callback."""
+        """Run one callback."""
         self._due = False
         while self._queue and not self.dropped:
             handle = self._next()
@@ -195,7 +196,7 @@ class SimulatedLoop(base_events.BaseEventLoop):
             self._wake()
 
     def _next(self) -> events.Handle:
-        """The callback that runs next: the first, or one of the tasks' steps at the head."""
+        """Dequeue the first callback, or a random one of the consecutive task steps at the head of the queue."""
         queue = self._queue
         if len(queue) > 1 and not self.in_order and _task_of(queue[0]) is not None:
             run: list[tuple[int, int]] = []
@@ -213,7 +214,7 @@ class SimulatedLoop(base_events.BaseEventLoop):
         return queue.popleft()
 
     def drop(self) -> None:
-        """The process was killed: nothing of this loop runs any more."""
+        """Discard all callbacks and timers, because the process was killed."""
         self.dropped = True
         self._queue.clear()
         self._timers.clear()
@@ -223,7 +224,7 @@ class SimulatedLoop(base_events.BaseEventLoop):
         return [task for task in self._tasks if not task.done()]
 
     def timers_where(self, wanted: Callable[[Context], bool]) -> list[events.TimerHandle]:
-        """Timers that have not fired, and were set in a context that fits."""
+        """Return the pending timers whose context satisfies `wanted`."""
         return [timer for timer in self._timers if wanted(timer._context)]  # type: ignore[attr-defined]  # noqa: SLF001 - nothing public tells
 
     def is_set(self, timer: events.TimerHandle) -> bool:
@@ -236,7 +237,7 @@ class SimulatedLoop(base_events.BaseEventLoop):
             return
         self.drop()
         with warnings.catch_warnings():
-            # If a `finally` begins a task now, there is no loop to run it, and Python complains about a coroutine that was never awaited.
+            # A task started by a `finally` block never runs, which would trigger a "never awaited" warning.
             warnings.filterwarnings("ignore", message="coroutine .* was never awaited", category=RuntimeWarning)
             for task in list(self._tasks):
                 task._log_destroy_pending = False  # type: ignore[attr-defined]  # noqa: SLF001 - it was killed, not forgotten
@@ -341,7 +342,7 @@ class SimulatedLoop(base_events.BaseEventLoop):
         )
         task.serial = self._serial
         if len(self._tasks) >= self._prune_at:
-            self._tasks = {each: None for each in self._tasks if not each.done()}
+            self._tasks = {existing: None for existing in self._tasks if not existing.done()}
             self._prune_at = 2 * len(self._tasks) + _PRUNE
         self._tasks[task] = None
         return task
@@ -373,8 +374,8 @@ class SimulatedLoop(base_events.BaseEventLoop):
 
     def _refuse(self, what: str) -> NoReturn:
         error = RealWorldError(
-            f"{self._process.name}: {what}: a simulated world has no sockets, processes, signals or threads. Give the agent "
-            f"an object that does this for it, and have make_agents pass one that only pretends"
+            f"{self._process.name}: {what}: a simulated world has no sockets, processes, signals or threads. "
+            "Move this I/O into an object that the agent is given, and have make_agents pass a fake one"
         )
         self.fail(error)
         raise error

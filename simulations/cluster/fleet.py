@@ -1,7 +1,8 @@
-"""Hosts whose logs are in one database (`Options.database`), and the stand-ins that they run for lost ones.
+"""Simulates hosts that share a database for their logs (`Options.database`), and their recovery workers.
 
-A stand-in is a process of the lost participant's name. It has its host's machine and token, and dies with that host. So several
-processes of one name may live at once. `SimulatedCluster.lives` has the one with the newest session.
+A recovery worker runs inside a surviving host under a lost participant's name, recovers that participant's log, and
+hands its agents over. It shares its host's machine and access token, and dies with it. Several process instances
+("lives") can therefore have the same name. `SimulatedCluster.lives` holds the one with the newest session.
 """
 
 from __future__ import annotations
@@ -27,11 +28,11 @@ if TYPE_CHECKING:
     from simulations.cluster.cluster import SimulatedCluster
     from simulations.oracles.ghost import GhostLife
 
-# ruff: noqa: SLF001 - a stand-in has no `Participant` of its own, so this fills in the one that its life has made
+# ruff: noqa: SLF001 - a recovery worker has no `Participant`, so this fills in the one that the base class creates
 
 
 class StandInLife(ParticipantLife):
-    """A stand-in. Its `participant` never starts, and only holds its settings and simulated parts."""
+    """A recovery worker. Its `participant` never starts, and only holds its settings and simulated parts."""
 
     def __init__(self, host: ParticipantLife, order: StandIn, *, use_classes: bool = True) -> None:
         cluster = host.cluster
@@ -44,20 +45,27 @@ class StandInLife(ParticipantLife):
         self.place = host.place
 
     async def _run(self) -> str:
-        made, order = self.participant, self.order
+        participant, command = self.participant, self.order
         try:
-            made._program = made._program.standing_in(
-                self.place, order.agents, order.hosts, use_classes=self._use_classes
+            participant._program = participant._program.standing_in(
+                self.place, command.agents, command.hosts, use_classes=self._use_classes
             )
             resources = await open_resources(
-                made.config,
+                participant.config,
                 (),
-                control=made._control,
-                wire=made._wire,
-                clock=made._clock,
+                control=participant._control,
+                wire=participant._wire,
+                clock=participant._clock,
                 identity=lambda: self.cluster.identity,
             )
-            await stand_in(order, made.config, made._program, resources, boot_id=self.boot_id, observer=self.observer)
+            await stand_in(
+                command,
+                participant.config,
+                participant._program,
+                resources,
+                boot_id=self.boot_id,
+                observer=self.observer,
+            )
         except SnapshotError as error:
             self.error = error
             return str(error)
@@ -70,7 +78,7 @@ class StandInLife(ParticipantLife):
         super().has_begun(driver)
 
     def tell_host(self) -> None:
-        """It has ended."""
+        """Report the worker's outcome to the host task that awaits it."""
         if self.outcome.done():
             return
         if self.error is None:
@@ -80,7 +88,7 @@ class StandInLife(ParticipantLife):
 
 
 class Fleet:
-    """The database and the stand-ins of one cluster."""
+    """The database and the recovery workers of one cluster."""
 
     def __init__(self, cluster: SimulatedCluster) -> None:
         self._cluster = cluster
@@ -92,14 +100,14 @@ class Fleet:
         self.cut_off: list[str] = []
         """Machines whose frames are lost."""
         self.unreachable: list[str] = []
-        """Machines whose port for peers answers nobody."""
+        """Machines whose peer port does not respond."""
         self.server = Server(cluster)
         self.next_stand_in: list[Callable[[StandInLife], None]] = []
         self.next_arrival: list[Callable[[ParticipantLife], None]] = []
-        """Each of these is called once."""
+        """One-shot fault callbacks for the next arrival of handed-over agents."""
 
     def apply(self, stack: ExitStack) -> None:
-        """Let participants reach the database in memory, and stand-ins have simulated resources."""
+        """Patch participants to use the in-memory database and simulated recovery workers."""
         self.server.apply(stack)
         stack.callback(setattr, StandIns, "run", StandIns.run)
         StandIns.run = lambda _, order, **how: self._stand_in(order, **how)  # type: ignore[method-assign]
@@ -113,7 +121,7 @@ class Fleet:
         await life.outcome
 
     def registered(self, life: ParticipantLife) -> None:
-        """A process has a session. With the newest one, the address of its name is its own."""
+        """Route the participant's address to this process if it now has the newest session."""
         cluster = self._cluster
         other = cluster.participant(life.name)
         if life in self.beside and life.ghost.session > (0 if other is None else other.ghost.session):
@@ -123,7 +131,7 @@ class Fleet:
             cluster.lives[life.name] = cluster.network.lives[life.name] = life
 
     def died(self, life: ParticipantLife) -> None:
-        """A process has ended, and its stand-ins with it. Raises `Violation`."""
+        """Remove a dead process and stop its recovery workers. Raises `Violation` if it was wrongly refused."""
         check_not_refused(life)
         if life in self.beside:
             self.beside.remove(life)
@@ -132,28 +140,28 @@ class Fleet:
             cast("ParticipantLife", life.host).enter(life.tell_host)
             if self._cluster.lives.get(life.name) is life:
                 del self._cluster.lives[life.name]
-        for each in [each for each in self.stand_ins if each.host is life]:
+        for worker in [worker for worker in self.stand_ins if worker.host is life]:
             self._cluster.probes.hit("stand_in.lost_with_host")
-            each.end("its host has ended")
+            worker.end("its host has ended")
 
     def loses_frames(self, machine: str) -> bool:
         """Whether nothing passes between this machine and its peers."""
         return machine in self.cut_off or machine in self.unreachable
 
     def waits(self, name: str) -> bool:
-        """Whether the participant's own process runs beside its stand-in, so that its supervisor starts no other."""
+        """Whether the participant's own process is already running alongside its recovery worker."""
         return any(life.name == name and life.host is None for life in self.beside)
 
     def has_come(self, name: str) -> bool:
         """Whether a participant has registered with a log in the database, so that its agents must run somewhere."""
-        records = (each.ledger.state.participants.get(name) for each in self._cluster.coordinators())
+        records = (coordinator.ledger.state.participants.get(name) for coordinator in self._cluster.coordinators())
         return any(record is not None and record.shared_log for record in records)
 
     def unfinished(self, state: LedgerState) -> bool:
-        """Whether a stand-in runs or is due, or a process has not found out yet that it was replaced."""
+        """Whether a recovery worker is running or due, or a process has not yet noticed that it was replaced."""
         if not self._cluster.options.database:
             return False
-        return bool(self.stand_ins or self.beside) or any(each.log_waits for each in state.participants.values())
+        return bool(self.stand_ins or self.beside) or any(record.log_waits for record in state.participants.values())
 
     def has_lost_log(self, ghost: GhostLife) -> bool:
         """Whether that process was the writer of its log, and another one is now."""

@@ -1,10 +1,10 @@
-"""Finds handlers that wait for ever, and says what for.
+"""Detects handlers that hang forever, and reports what they are waiting for.
 
-In a healed world every running turn must end within some virtual seconds. Otherwise it is a liveness violation (L9): its agent handles no
-message any more, although every epoch commits. A turn may sleep longer on purpose. Then it has a timer of its own that was there from the
-beginning of these seconds. A turn that asks again and again has timers, too, but always new ones.
+After the fault phase, every running turn must finish within a time limit. Otherwise it violates liveness (L9): its
+agent handles no more messages, although epochs still commit. A turn that deliberately sleeps longer is recognized by a
+timer that stays pending for the whole period. A polling loop also has timers, but keeps creating new ones.
 
-The message shows where the turn stands, frame by frame, down to what it awaits. If that is a task, it shows where the task stands.
+The error message shows the turn's stack, and the stacks of the tasks that it awaits.
 """
 
 from __future__ import annotations
@@ -52,11 +52,11 @@ class Running:
         return self.loop.timers_where(lambda context: context.get(TURN_CONTEXT) is self.turn.context)
 
     def handler(self) -> Any:  # noqa: ANN401 - whatever can be awaited
-        """The coroutine below those of the scheduler."""
-        found: Any = self.task.get_coro()
-        while getattr(found, "__qualname__", "").startswith("TurnScheduler."):
-            found = found.cr_await
-        return found
+        """Return the handler's coroutine, skipping the scheduler's frames."""
+        coroutine: Any = self.task.get_coro()
+        while getattr(coroutine, "__qualname__", "").startswith("TurnScheduler."):
+            coroutine = coroutine.cr_await
+        return coroutine
 
 
 def running_turns(life: ParticipantLife, loop: SimulatedLoop, scheduler: TurnScheduler) -> list[Running]:
@@ -69,25 +69,25 @@ def running_turns(life: ParticipantLife, loop: SimulatedLoop, scheduler: TurnSch
 
 
 def demand_turns_end(cluster: SimulatedCluster, turns: Sequence[Running], patience_ns: int) -> None:
-    """L9: every turn that runs now ends, or sleeps on purpose.
+    """Check that every running turn finishes or is deliberately sleeping (L9).
 
     Args:
-        cluster: Healed.
-        turns: Of all processes.
+        cluster: The cluster, after all faults have ended.
+        turns: The running turns of all processes.
         patience_ns: Virtual time that a turn may take from now on.
 
     Raises:
-        LivenessViolation: One does not.
+        LivenessViolation: A turn hangs.
     """
     waiting = [(running, running.timers()) for running in turns]
     if not waiting:
         return
 
-    def still() -> list[tuple[Running, list[asyncio.TimerHandle]]]:
-        return [(each, timers) for each, timers in waiting if each.life.alive and each.host.turn is each.turn]
+    def unfinished() -> list[tuple[Running, list[asyncio.TimerHandle]]]:
+        return [(entry, timers) for entry, timers in waiting if entry.life.alive and entry.host.turn is entry.turn]
 
     def ended() -> bool:
-        return not still()
+        return not unfinished()
 
     world = cluster.world
     try:
@@ -98,7 +98,7 @@ def demand_turns_end(cluster: SimulatedCluster, turns: Sequence[Running], patien
         spent = f"after {error}"
     stuck = [
         running
-        for running, timers in still()
+        for running, timers in unfinished()
         if not any(map(running.loop.is_set, timers))
         and all(question.deadline is None for question in running.host.questions.values())
         and not running.scheduler.calls.will_time_out(running.host.id)
@@ -112,9 +112,10 @@ def demand_turns_end(cluster: SimulatedCluster, turns: Sequence[Running], patien
 
 
 def describe(running: Running, now: int) -> str:
-    """Agent, handler, since when, and where it stands."""
+    """Describe a hanging turn: its agent, handler, duration and stack."""
+    seconds = (now - running.began) / SECOND
     lines = [
-        f"{running.host.id}: {_name_of(running)}, on a {running.turn.envelope.type} since {(now - running.began) / SECOND:.1f} s",
+        f"{running.host.id}: {_name_of(running)}, on a {running.turn.envelope.type} since {seconds:.1f} s",
         *_stack(running.handler()),
     ]
     future = _awaited_by(running.task)

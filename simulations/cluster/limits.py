@@ -1,4 +1,4 @@
-"""Gives the drivers a run's limits, which have extreme values in some runs so that the code behind them runs."""
+"""Randomizes the drivers' limits and timeouts per run. Extreme values exercise code that the defaults rarely reach."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ MEMBER_BYTES: Final = 2048
 
 
 class SeededNames:
-    """Stands in for `secrets`. Names of effect ledgers get into snapshots, whose digests and sizes steer a run."""
+    """A seeded `secrets`. Effect ledger names end up in snapshots, whose digests and sizes influence a run."""
 
     compare_digest = staticmethod(compare_digest)
 
@@ -67,23 +67,23 @@ class SeededNames:
 
 
 class Limits:
-    """The limits of one run, drawn from its seed."""
+    """The limits of one run, generated from its seed."""
 
     def __init__(self, options: Options, cluster: str = "") -> None:
         self._options, seed = options, options.seed
         self._jitter = Random(seed)  # noqa: S311 - not a secret
-        """For pauses between retries. Other threads, such as those of Dask, draw from the global generator, too."""
+        """Generates retry jitter. The global generator is not deterministic: other threads (Dask's) also use it."""
         self._names = SeededNames(f"{seed} {cluster}")
         random = stream(seed, "knobs")
         edge = random.chance(1, 2)
         self.window = random.pick((256, 4096)) if edge else 65536
-        """Bytes on a control connection that nobody has read yet."""
+        """Maximum unread bytes on a control connection."""
         self.store_seconds = random.pick((1.0, 4.0)) if random.chance(1, 2) else 60.0
-        """Time for one attempt of the leader at the store."""
+        """Timeout for one store operation by the leader."""
         self.store_threads = random.pick((1, 2, 6)) if random.chance(1, 2) else driver.OWN_STORE_THREADS
-        room = random.pick((4096, 32768)) if random.chance(1, 3) else 32 * MIB
-        self.waiting_bytes = max(room, MEMBER_BYTES * (options.nodes + options.spares))
-        """Orders that may wait for a slow participant. As in the product, a topology always fits: else nobody could join."""
+        capacity = random.pick((4096, 32768)) if random.chance(1, 3) else 32 * MIB
+        self.waiting_bytes = max(capacity, MEMBER_BYTES * (options.nodes + options.spares))
+        """Command buffer size for a slow participant. A topology must always fit, or no participant could join."""
         self.idle_seconds = random.pick((3.0, 30.0))
         self.write_seconds = random.pick((2.0, 20.0))
         self._rules = Retention(keep_last=stream(seed, "retention").pick((2, 3)), keep_hourly=0, keep_daily=0)
@@ -105,7 +105,7 @@ class Limits:
             self.quick_scrub = False
 
     def _of_logs(self, stack: ExitStack, clocks: Callable[[], Clocks]) -> None:
-        """Limits of logs of turns. Batches are small only on a quick disk."""
+        """Patch the turn log's limits. Batches are small only on a fast disk."""
         quick = self._options.store_ns < 5 * MS
         self._put(
             stack,
@@ -117,7 +117,7 @@ class Limits:
         )
 
     def _of_history(self, stack: ExitStack, clocks: Callable[[], Clocks]) -> None:
-        """Blocks and waits are short, and segments are merged often. Records have the times of steps."""
+        """Patch the history to use small blocks, short waits, frequent merges and virtual timestamps."""
         random = stream(self._options.seed, "knobs of the history")
         self._put(
             stack,
@@ -132,7 +132,7 @@ class Limits:
         )
 
     def _of_seals(self, stack: ExitStack) -> None:
-        """The seed makes the keys of processes, since they get into addresses and frames."""
+        """Derive process keys from the seed, because they end up in addresses and frames."""
         from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
         from participant.runtime.network.transports import sealed
@@ -154,7 +154,7 @@ class Limits:
             stack,
             (backoff, "random", self._jitter),
             (local_ledger, "secrets", self._names),
-            (refusals, "filters", []),  # its throttle goes by the wall clock
+            (refusals, "filters", []),  # the rate limiter uses the real clock
             (records, "DEFAULT", self._rules),
             (retention, "EXPIRY_PAUSE_NS", 0),
             (scrubber, "SCRUB_NS", 300_000_000 if self.quick_scrub else SCRUB_NS),
@@ -170,7 +170,7 @@ class Limits:
         )
 
     def _of_options(self, stack: ExitStack) -> None:
-        """Sizes and times of channels and stored objects. They are options, so a failing run can be shrunk by them."""
+        """Patch the channel and encoding limits. They come from `Options`, so that the shrinker can simplify them."""
         options = self._options
         channels = ChannelLimits(
             frame_bytes=options.frame_bytes,
@@ -189,7 +189,7 @@ class Limits:
             filed_at=self.filed_at,
             page_bytes=self.page_bytes,
         )
-        # Encoding looks at the stopwatch after each step, and each look takes the time of a turn.
+        # Encoding reads the stopwatch after each step, and each read advances time by one turn.
         slice_ns = options.slice_steps * options.turn_ns
         self._put(
             stack,
@@ -199,7 +199,7 @@ class Limits:
         )
 
     @staticmethod
-    def _put(stack: ExitStack, *places: tuple[object, str, object]) -> None:
-        for module, name, value in places:
+    def _put(stack: ExitStack, *patches: tuple[object, str, object]) -> None:
+        for module, name, value in patches:
             stack.callback(setattr, module, name, getattr(module, name))
             setattr(module, name, value)

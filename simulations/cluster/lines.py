@@ -1,7 +1,9 @@
-"""A control connection. Bytes arrive in order in both directions, until the line is cut. Its two ends may disagree whether it is open.
+"""A simulated control connection ("line") between a participant and a coordinator.
 
-The participant notices by its ping that nothing arrives. The coordinator does not ping. It keeps its end until the partition is over, or
-until the participant comes back on another connection. The hub then has two connections of one session.
+Messages arrive in order in both directions until the connection breaks. `up` means towards the coordinator.
+
+The connection can be half-open. The participant detects silence with pings, but the coordinator does not ping: it keeps
+its end until the partition ends or the participant reconnects. It then briefly has two connections for one session.
 """
 
 from __future__ import annotations
@@ -22,15 +24,15 @@ if TYPE_CHECKING:
     from simulations.cluster.participant import ParticipantLife
 
 Client: TypeAlias = "SimulatedDialer | BadClient"
-"""Whoever has dialed."""
+"""The side that opened the connection."""
 PING_SECONDS: Final = 1.0
-"""As the product's client."""
+"""The same interval as in the production client."""
 PONG_SECONDS: Final = 0.5
 _GRACE_NS: Final = 1 * MS
 
 
 class ControlLine:
-    """One connection. `None` among its data is the closing message."""
+    """One connection. A `None` message represents the close frame."""
 
     def __init__(self, number: int, client: Client, coordinator: CoordinatorLife, window: int) -> None:
         self.number = number
@@ -47,14 +49,14 @@ class ControlLine:
         self._reason = ""
         self.probes = client.life.cluster.probes
         self.dead = False
-        """Nothing arrives any more in either direction, and neither end is told, as if a router had forgotten the connection."""
+        """If true, both directions are silently blocked, as if a router had forgotten the connection."""
         self.client_gone = False
         """The participant has given up; the coordinator does not know."""
 
     # --- from the sockets ---------------------------------------------------------------------------------------------
 
     def put(self, data: bytes, *, up: bool) -> None:
-        """A message leaves."""
+        """Send a message."""
         if not self.open or (up and self.client_gone):
             return
         self._untaken[up] += len(data)
@@ -65,7 +67,7 @@ class ControlLine:
         return self.open and self._untaken[up] > self._window
 
     def taken(self, size: int, *, up: bool) -> None:
-        """The receiver has read so many bytes."""
+        """Free `size` bytes of the window after a read, and wake the sender."""
         self._untaken[up] -= size
         if not up:
             self.coordinator.enter(self._room, up)
@@ -73,9 +75,9 @@ class ControlLine:
             self.client.life.enter(self._room, up)
 
     def _room(self, up: bool) -> None:  # noqa: FBT001 - of the queue
-        found = (self.client if up else self.coordinator).sockets.get(self.number)
-        if found is not None:
-            found.room()
+        socket = (self.client if up else self.coordinator).sockets.get(self.number)
+        if socket is not None:
+            socket.room()
 
     def hang_up(self, reason: str, *, up: bool) -> None:
         """One end closes, after everything that it has sent."""
@@ -90,7 +92,7 @@ class ControlLine:
             self.cut(reason)
         elif self.open and not self.client_gone:
             self.client_gone = True
-            self._held = [(way, data) for way, data in self._held if way]
+            self._held = [(is_up, data) for is_up, data in self._held if is_up]
             self.probes.hit("control.half_gone")
             self.client.life.enter(self.client.line_lost, self, reason)
 
@@ -103,7 +105,7 @@ class ControlLine:
         self.coordinator.enter(self.coordinator.disconnected, self, reason)
         self.client.life.enter(self.client.line_lost, self, reason)
 
-    # --- on the way ---------------------------------------------------------------------------------------------------
+    # --- delivery -----------------------------------------------------------------------------------------------------
 
     def blocked(self) -> bool:
         """Whether nothing gets through now."""
@@ -142,20 +144,20 @@ class ControlLine:
 
 
 class SimulatedDialer:
-    """A participant's way to the coordinators: the `Dialer` of its control client, and the client of its lines."""
+    """The `Dialer` of a participant's control client. It owns the client end of each connection."""
 
     def __init__(self, cluster: SimulatedCluster, life: ParticipantLife) -> None:
         self._cluster = cluster
         self.life = life
         self.line: ControlLine | None = None
-        """The newest."""
+        """The most recent connection."""
         self.sockets: dict[int, ClientSocket] = {}
 
     async def __aenter__(self) -> None:
-        """Nothing to get ready."""
+        """Do nothing: no setup is needed."""
 
     async def __aexit__(self, *error: object) -> None:
-        """Hang up."""
+        """Close all sockets."""
         for socket in list(self.sockets.values()):
             await socket.close()
 

@@ -1,4 +1,7 @@
-"""Threads of turns that take steps through ``ctx.blocking``. Each runs only while the world waits for it."""
+"""Real threads that run in lockstep with the simulator, for code that blocks (such as ``ctx.blocking``).
+
+Either the simulator or one such thread runs, never both, so the run stays deterministic.
+"""
 
 from __future__ import annotations
 
@@ -22,9 +25,9 @@ class Lockstep(threading.Thread):
     """One function in a real thread. Its ``time.sleep`` is virtual, and is added to the time at which it ends.
 
     Args:
-        loop: Its process's.
-        work: The function.
-        seconds: It takes at least so long.
+        loop: The event loop of the owning process.
+        work: The function to run.
+        seconds: Its minimum virtual duration.
     """
 
     def __init__(self, loop: SimulatedLoop, work: Callable[[], Any], seconds: float) -> None:
@@ -50,7 +53,7 @@ class Lockstep(threading.Thread):
         self._stops.release()
 
     def advance(self) -> None:
-        """Let it run until it has ended, or waits for the loop."""
+        """Run the thread until it finishes or blocks in `wait_for`."""
         sleep = time.sleep
 
         def virtual_sleep(seconds: float, /) -> None:
@@ -73,7 +76,7 @@ class Lockstep(threading.Thread):
             self.future.set_exception(self._error)
 
     def wait_for(self, answer: Future[Any]) -> Any:  # noqa: ANN401 - the call's own
-        """From the thread: let the world go on until the answer is there."""
+        """Yield to the simulator until `answer` completes. Call this only from the thread itself."""
         if not self._dropped:
             answer.add_done_callback(lambda _: self._loop.call_soon(self.advance))
             self._stops.release()
@@ -83,7 +86,7 @@ class Lockstep(threading.Thread):
         return answer.result()
 
     def drop(self) -> None:
-        """The run is over."""
+        """Cancel and unwind the thread at the end of the run."""
         self._dropped = True
         if not self.ended:
             self.advance()
@@ -92,7 +95,7 @@ class Lockstep(threading.Thread):
 
 
 def own_thread() -> Lockstep:
-    """The running thread. Raises `RealWorldError` if the world cannot wait for it."""
+    """Return the current lockstep thread. Raises `RealWorldError` in any other thread, or in a nested event loop."""
     thread = threading.current_thread()
     if not isinstance(thread, Lockstep) or asyncio._get_running_loop() is not None:  # noqa: SLF001 - the public one raises
         raise RealWorldError(
@@ -104,7 +107,7 @@ def own_thread() -> Lockstep:
 
 @contextmanager
 def calls_in_lockstep() -> Iterator[None]:
-    """Let the world go on while a thread waits for a call that it has made through ``ctx.blocking``."""
+    """Patch ``ctx.blocking`` so that a thread waiting for a call yields to the simulator."""
     threads: Any = OtherThreads
     submit, result_of = threads._submit, threads.result_of  # noqa: SLF001 - every call of a thread passes here
 

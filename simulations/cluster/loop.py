@@ -1,7 +1,7 @@
-"""The event loop of a driver. Each callback is an event of the world, and threads are simulated, too.
+"""The event loop of a simulated driver: `SimulatedLoop` plus simulated threads and in-memory connections.
 
-A callback that raises is a finding and ends the run. A process may be killed while its own code runs, at a point of the protocol or within a
-system call. `Killed` is raised there, and no code of the product stops it.
+An exception in a callback is a bug and fails the run. A process can be killed while its own code is executing, at a
+failpoint or inside a system call. `Killed` is raised there, and production code never swallows it.
 """
 
 from __future__ import annotations
@@ -34,19 +34,19 @@ _THREAD_NS_MAX: Final = 20_000 * US
 
 
 class Killed(BaseException):
-    """The process whose code runs is dead."""
+    """Unwinds the stack of a process that was killed while executing."""
 
 
 class DriverLoop(SimulatedLoop):
     """The loop of one process."""
 
     def __init__(self, cluster: SimulatedCluster, process: Process, random: Prng) -> None:
-        """Make an idle loop.
+        """Create an idle loop.
 
         Args:
-            cluster: Is told whose code runs.
-            process: Whose loop it is.
-            random: Draws among steps of tasks.
+            cluster: Tracks which process is executing.
+            process: The owning process.
+            random: Chooses among runnable tasks.
         """
         super().__init__(process, random, step_ns=min(cluster.options.turn_ns, _STEP_NS_MAX))
         self._cluster = cluster
@@ -54,7 +54,7 @@ class DriverLoop(SimulatedLoop):
         self.threads: SimulatedThreads
         """Threads for ``asyncio.to_thread``; set by the owner."""
         self._returned: list[Any] = []
-        """Coroutines that plain functions of steps have returned. If the process is killed first, nobody awaits them."""
+        """Coroutines returned by synchronous step functions. They need closing if the process dies before awaiting."""
         self._lockstep: list[Lockstep] = []
         """Threads of users' code that may take steps."""
         self.when_dropped: dict[object, Callable[[], None]] = {}
@@ -111,7 +111,9 @@ class DriverLoop(SimulatedLoop):
         cluster = self._cluster
         if (cluster.options.workload == "user" or cluster.workload.real_threads) and _of_a_turn(executor):
             thread = Lockstep(self, partial(func, *args), self._random.below(_THREAD_NS_MAX) / SECOND)
-            self._lockstep = [each for each in self._lockstep if not each.future.done() or not each.ended] + [thread]
+            self._lockstep = [other for other in self._lockstep if not other.future.done() or not other.ended] + [
+                thread
+            ]
             thread.advance()
             return thread.future
         if IN_STEP.get():
@@ -119,16 +121,16 @@ class DriverLoop(SimulatedLoop):
         return asyncio.wrap_future(self.threads.submit(func, *args), loop=self)
 
     def _step_in_thread(self, work: Callable[[], Any]) -> asyncio.Future[Any]:
-        """Run the plain function of a step at once, and return later: as much later as it has slept, and a little more.
+        """Run a synchronous step function now, and deliver its result after its virtual sleeps plus a random delay.
 
-        It does not wait for the store as the product's own threads do, and never runs after its process has died.
+        Unlike the product's own threads, it does not wait for the store, and never runs after its process has died.
         """
         future = self.create_future()
         slept = [self._random.below(_THREAD_NS_MAX) / SECOND]
-        sleep, here = time.sleep, threading.get_ident()
+        sleep, thread_id = time.sleep, threading.get_ident()
 
         def virtual_sleep(seconds: float, /) -> None:
-            (slept.append if threading.get_ident() == here else sleep)(seconds)
+            (slept.append if threading.get_ident() == thread_id else sleep)(seconds)
 
         end: Callable[[], None]
         time.sleep = virtual_sleep  # type: ignore[assignment]  # only with the types that are usual
@@ -148,6 +150,6 @@ class DriverLoop(SimulatedLoop):
 
 
 def _of_a_turn(executor: object) -> bool:
-    """Whether a handler starts this thread, or it is that of a step which may take steps itself."""
+    """Whether this thread belongs to a handler, or to a step that may run nested steps."""
     in_turn = TURN_CONTEXT.get() is not None and LANE.get() is not NO_LANE
     return in_turn and (isinstance(executor, ThreadPoolExecutor | None) or bool(IN_STEP.get()))

@@ -1,4 +1,7 @@
-"""An `Observer` of a simulated participant: tells the ghost log and the trace what it does."""
+"""The `Observer` of a simulated participant. It reports the driver's events and effects to the trace and the oracles.
+
+`life` is the observed process instance, and `life.ghost` is the ground truth that the oracles keep about it.
+"""
 
 from __future__ import annotations
 
@@ -59,9 +62,9 @@ class ParticipantObserver:
         self._life = life
         self._history = life.cluster.oracles.turns
         self.frame = b""
-        """The frame that the participant has been given last."""
+        """The most recently received frame."""
         self._found: TurnBase | None = None
-        """What the disk had as the base of a log of turns."""
+        """The base record of the turn log that was on disk at startup."""
         self._restoring: Restore | None = None
         self._goes_on = False
         self._events: dict[type[Any], Callable[[Any], None]] = {
@@ -93,10 +96,10 @@ class ParticipantObserver:
             EndSuspended: lambda _: self._judged(life.cluster.handovers.ended, life),
         }
 
-    def _judged(self, tell: Callable[..., None], *arguments: Any) -> None:  # noqa: ANN401 - the call's own
-        """Tell the oracles. A violation ends the run, even if the product would catch the exception."""
+    def _judged(self, report: Callable[..., None], *arguments: Any) -> None:  # noqa: ANN401 - the call's own
+        """Call an oracle. A violation fails the run, even if the product would catch the exception."""
         try:
-            tell(*arguments)
+            report(*arguments)
         except Violation as violation:
             self._life.loop.fail(violation)
 
@@ -110,7 +113,7 @@ class ParticipantObserver:
                 self._found = read_base(cast("LocalFolder", life.folder))
             except CorruptLog:
                 self._found = None
-            # An operator who renames or gives up agents restores anyway. No simulated process comes back as it was.
+            # Act as an operator who forces the restore after renaming or dropping agents: the old code never returns.
             before = None if self._found is None else self._found.outline
             if self._found and driver.turn_log and before and before.declared != driver.program.declared:
                 driver.turn_log.given_up = str(self._found.line)
@@ -118,23 +121,23 @@ class ParticipantObserver:
     # --- events -------------------------------------------------------------------------------------------------------
 
     def event_arrives(self, event: Event) -> None:
-        look = self._events.get(type(event))
-        if look is not None:
-            look(event)
+        handler = self._events.get(type(event))
+        if handler is not None:
+            handler(event)
 
     def effects_ordered(self, event: Event, effects: Sequence[Effect]) -> None:
         life = self._life
-        what: object = event
+        subject: object = event
         detail: object = event
         mark = b""
         if isinstance(event, ControlArrived):
-            what = detail = event.message
+            subject = detail = event.message
         elif isinstance(event, FrameArrived):
             detail, mark = self.frame[:64], self.frame[-16:]
         elif isinstance(event, TurnCommitted):
             detail, mark = event.sends, event.sends[-1][0].id
         if life.alive:
-            life.cluster.trace.note(life.now, life.name, type(what).__name__, detail, mark + b"%d" % len(effects))
+            life.cluster.trace.note(life.now, life.name, type(subject).__name__, detail, mark + b"%d" % len(effects))
         if isinstance(event, ControlArrived):
             self._judged(life.ghost.ordered, event.message, effects)
             if life.cluster.fleet.beside and life.ghost.session:
@@ -162,21 +165,21 @@ class ParticipantObserver:
             self._life.cluster.probes.hit("upload.retried")
 
     def _restored(self, event: LocalRestored) -> None:
-        order = self._restoring
-        if order is not None and order.incarnation == event.incarnation:
+        command = self._restoring
+        if command is not None and command.incarnation == event.incarnation:
             driver, sleep = self._life.driver, self._life.ghost.sleep
             assert driver is not None, "it has loaded agents"
             sleep.asleep.clear()
             sleep.adopted(map(driver.sleepers.record, driver.sleepers.asleep))
             loaded = Loaded(sleep.hosts(), event.state, event.unrouted, None, (), ShardNotes(), {}, Filed())
-            self._judged(self._life.ghost.restored, order, loaded)
+            self._judged(self._life.ghost.restored, command, loaded)
 
     # --- effects ------------------------------------------------------------------------------------------------------
 
     def effect_begins(self, effect: Effect) -> None:
-        look = self._effects.get(type(effect))
-        if look is not None:
-            look(effect)
+        handler = self._effects.get(type(effect))
+        if handler is not None:
+            handler(effect)
 
     def effects_done(self) -> None:
         self._judged(self._life.parked.check, self._life)
@@ -228,7 +231,7 @@ class ParticipantObserver:
         arrival = life.driver.arrival
         if life.cluster.fleet.next_arrival:
             life.cluster.fleet.next_arrival.pop()(life)
-        if not life.member:  # with the first topology of a process that goes on from a log
+        if not life.member:  # the first topology of a process that resumes from its log
             self._goes_on = True
             self._judged(life.ghost.goes_on)
             life.cluster.probes.hit("turns.arrived_again")
@@ -265,20 +268,20 @@ class ParticipantObserver:
         else:
             cluster.workload.parked(self._life, outcome)
 
-    # --- the log of turns ---------------------------------------------------------------------------------------------
+    # --- the turn log -------------------------------------------------------------------------------------------------
 
     def log_recovered(self, recovered: Recovered | None, hosts: Iterable[AgentHost], number: int) -> None:
         self._life.ghost.sleep.asleep.clear()
         self._history.replayed(self._life, number, recovered)
         if recovered is None:
-            told: tuple[Any, ...] = None, number, {}, (), hosts
+            details: tuple[Any, ...] = None, number, {}, (), hosts
         else:
             waking = (host.stored for host in recovered.hosts if host.stored is not None)
             self._life.ghost.sleep.adopted(
                 (*recovered.shards.asleep.values(), *recovered.shards.filed.records(), *waking)
             )
-            told = recovered.base, number, recovered.streams, recovered.unrouted, hosts
-        self._judged(self._life.ghost.recovered, self._found, *told)
+            details = recovered.base, number, recovered.streams, recovered.unrouted, hosts
+        self._judged(self._life.ghost.recovered, self._found, *details)
 
     def log_claimed(self, number: int) -> None:
         self._history.claimed(self._life)
@@ -297,6 +300,6 @@ class ParticipantObserver:
     # --- the end ------------------------------------------------------------------------------------------------------
 
     def crashed(self, error: BaseException) -> None:
-        """See `Observer`. It is a finding, unless the simulator has just killed the process."""
+        """Fail the run, unless the simulator itself has just killed the process."""
         if not isinstance(error, Killed):
             self._life.loop.fail(error)

@@ -1,7 +1,8 @@
-"""Workers whose coordinators keep the ledger in the database (`Options.one_url`).
+"""Simulates database mode (`Options.one_url`), where each worker runs a coordinator and the ledger is in the database.
 
-The coordinator ``c2`` is a thread of the participant ``p2``: it starts, freezes and dies with it, and shares its way to the database.
-The product's `RowGroup` elects and commits, with its own statements, and the product's `WorkerControl` follows the leader.
+Coordinator ``c2`` is a thread of participant ``p2``: it starts, freezes and dies with it, and shares its database
+outages. The production `RowGroup` elects and commits with its real statements, and the production `WorkerControl`
+follows the leader. In names, a *life* is one process instance.
 """
 
 from __future__ import annotations
@@ -44,13 +45,13 @@ if TYPE_CHECKING:
     from simulations.world.storage.step_tables import Rows
 
 _WAY_NS: Final = 10 * MS
-"""The longest way to the server, or back."""
+"""Maximum one-way latency to the database."""
 _LATE_NS: Final = 3 * SECOND
-"""A statement whose connection has broken may arrive after so long, when its lease is over."""
+"""Maximum delay of a statement whose connection broke. It is long enough for the sender's lease to expire."""
 
 
 class RowLog(ReplicatedLog):
-    """The ledger's tables. Faults and oracles read it as they read Raft's log, but it elects nobody."""
+    """The ledger's tables, with the Raft log's interface for faults and oracles. It runs no elections itself."""
 
     def __init__(self, cluster: SimulatedCluster) -> None:
         super().__init__(cluster.world, cluster.options, cluster.probes)
@@ -59,15 +60,15 @@ class RowLog(ReplicatedLog):
         self.oracle = ElectionOracle(self, self._apart)
 
     def apply(self, stack: ExitStack) -> None:
-        """Have the ledger dumped often."""
+        """Patch the ledger to write snapshots frequently."""
         stack.callback(setattr, election, "LEDGER_ROWS_APART", vars(election)["LEDGER_ROWS_APART"])
         vars(election)["LEDGER_ROWS_APART"] = self._apart
 
     def look(self) -> None:
-        """The workers find out by themselves."""
+        """Do nothing: workers detect a lost leader themselves."""
 
     def control(self, life: ParticipantLife) -> WorkerControl:
-        """The control connection of a new process. A worker gets its coordinator here, and a stand-in has that of its host."""
+        """Create a process's control client. A worker also gets a coordinator; a recovery worker uses its host's."""
         if life.host is None:
             coordinator = life.coordinator = WorkerCoordinator(self, life)
             if (before := self.lives.get(coordinator.name)) is not None:
@@ -77,7 +78,7 @@ class RowLog(ReplicatedLog):
         return WorkerControl(worker.news_for(life), "", life.dialer)
 
     def execute(self, by: WorkerCoordinator, statement: str, values: dict[str, Any]) -> Rows:
-        """A statement arrives at the server."""
+        """Execute a statement on the server, and track the entries and leadership that it writes."""
         before = self.tables.head
         rows = self.tables.execute(statement, values, self._world.now)
         if statement is WRITE and self.tables.head is before:
@@ -123,13 +124,13 @@ class WorkerCoordinator(CoordinatorLife):
         self._rounds.add_done_callback(self._stopped)
 
     def _make_group(self, number: int, /) -> RowGroup:
-        way = _Way(self, number)
+        executor = _Way(self, number)
         self.rows = RowGroup(
-            LedgerRows(cast("Pool", way)),
+            LedgerRows(cast("Pool", executor)),
             self.ledger,
             holder=f"{self.place}.{number}",
             now=lambda: self.now,
-            thread=way,
+            thread=executor,
             applied=self._applied,
             leadership=self._leadership,
             candidate=True,
@@ -151,7 +152,7 @@ class WorkerCoordinator(CoordinatorLife):
         return "listens" if other.alive else "refuses"
 
     def news_for(self, life: ParticipantLife) -> LeaderNews:
-        """Each simulated process has a loop of its own, so each gets the news by itself."""
+        """Subscribe a process to leader changes. Each needs its own subscription, because it has its own loop."""
         news = self._listeners[life] = LeaderNews()
         news.tell(self._told)
         return news
@@ -192,19 +193,19 @@ class WorkerCoordinator(CoordinatorLife):
         return "" if self.rows.other_leader is None else self.rows.other_leader.url
 
     def apply_through(self, index: int) -> None:
-        """It reads the rows by itself."""
+        """Do nothing: this coordinator polls the rows itself."""
 
     def lost_leadership(self, leader: str, term: int) -> None:
-        """Nobody tells it."""
+        """Do nothing: this coordinator learns of a new leader from the rows."""
 
     def stop(self) -> None:
-        """Its worker has ended in order."""
+        """Stop after the worker has shut down gracefully."""
         self.stopping = True
         self.loop.call_soon(self.rows.end)
 
 
 class _Way(Executor):
-    """A coordinator's thread for statements, and its `Pool`. The work runs at the moment at which it reaches the server."""
+    """Acts as a coordinator's database thread and `Pool`. A job runs at the instant when it reaches the server."""
 
     where = URL
 

@@ -1,8 +1,10 @@
 """A simulated participant: `participant.runtime.participant.Participant`, as a user's program would run it.
 
-Connections, transport, clock, store and disk are simulated. `simulations.cluster.observer` tells the ghost log and the trace what happens.
+Connections, transport, clock, store and disk are simulated. `simulations.cluster.observer` reports what happens to the
+trace and to the ground truth (`ghost`) that the oracles use.
 
-A *life* is one process. It ends by a crash, when it is fenced, or when it has left. The next one has another boot id, and none of its memory.
+A *life* is one process instance. It ends when it crashes, is fenced or leaves. The next instance has a new boot id and
+none of its memory.
 """
 
 from __future__ import annotations
@@ -62,7 +64,7 @@ _MANY: Final = 30
 
 
 class ProcessClock:
-    """A participant's time. Each look at the stopwatch takes as long as a turn."""
+    """A participant's virtual clock. Each stopwatch read advances time by the duration of a turn."""
 
     def __init__(self, life: ParticipantLife) -> None:
         self._life = life
@@ -74,7 +76,7 @@ class ProcessClock:
         return Instant(self._life.now)
 
     def call_at(self, at: int, callback: Callable[[], None]) -> Timer:
-        """See there: a callback of the loop."""
+        """Schedule `callback` on the process's event loop at time `at`."""
         life = self._life
         return life.call_at(at, lambda: cast("None", life.loop.call_soon(callback)))
 
@@ -84,7 +86,7 @@ class ProcessClock:
 
 
 class NoScheduler:
-    """Stands for the scheduler of turns before there is one."""
+    """A placeholder until the turn scheduler exists."""
 
     busy = True
 
@@ -93,7 +95,7 @@ class NoScheduler:
 
 
 class _AllMarkersClient(ControlClient):
-    """Its start orders say to mark all channels, as those of a new leader do."""
+    """Rewrites `StartEpoch` commands to require markers on all channels, as a new leader's commands do."""
 
     async def start(self, sink: ControlListener) -> None:
         received = sink.control_received
@@ -111,18 +113,18 @@ class ParticipantLife(Process):
     driver: Driver | None = None
     """The participant's driver; None: it has not started yet."""
     host: ParticipantLife | None = None
-    """The process in which this one stands in (`simulations.cluster.fleet`); None: it is the participant itself."""
+    """For a recovery worker, the process that it runs in (`simulations.cluster.fleet`); otherwise None."""
     coordinator: CoordinatorLife | None = None
-    """Its thread, with `Options.one_url`."""
+    """The embedded coordinator, with `Options.one_url`."""
 
     def __init__(self, cluster: SimulatedCluster, name: str, number: int, agents: Sequence[Agent]) -> None:
-        """Start.
+        """Create the process. `start` runs it.
 
         Args:
-            cluster: Where it lives.
-            name: Participant id.
-            number: Of this life, from 1.
-            agents: Fresh ones.
+            cluster: The cluster that it belongs to.
+            name: The participant id.
+            number: The instance number, counting starts from 1.
+            agents: Newly constructed agents.
         """
         super().__init__(cluster.world, stream(cluster.options.seed, f"participant:{name}:{number}"), name)
         self.cluster = cluster
@@ -134,9 +136,9 @@ class ParticipantLife(Process):
         self.deploying = False
         """It was told to hand its agents over."""
         self.visited = False
-        """Customers and a person use this process already."""
+        """Whether the workload has started its simulated users on this process."""
         self.ended = ""
-        """Why this life ended by itself."""
+        """Why the process exited by itself, or "" if it did not."""
         self._build()
         self.ghost: GhostLife = cluster.ghost.born(self)
         self.parked = EarlyFrames()
@@ -153,7 +155,7 @@ class ParticipantLife(Process):
         first = self.control_random.below(options.coordinators)
         names = cluster.log.names[first:] + cluster.log.names[:first]
         client = ControlClient if self.defers_markers else _AllMarkersClient
-        control = client(coordinators=[f"{each}:1" for each in names], token="", dialer=dialer)
+        control = client(coordinators=[f"{coordinator}:1" for coordinator in names], token="", dialer=dialer)
         if options.one_url:
             control = cast("RowLog", cluster.log).control(self)
         self.takes = cluster.workload.kinds if options.takeover_ns else ()
@@ -224,7 +226,7 @@ class ParticipantLife(Process):
         self.main.add_done_callback(self._ran)
 
     async def _run(self) -> str:
-        """What a user's program does with a participant."""
+        """Run the participant as a user's program would, and return the reason for its exit."""
         try:
             async with self.participant as participant:
                 async for event in participant.events():
@@ -236,8 +238,8 @@ class ParticipantLife(Process):
     def _heard(self, event: ParticipantEvent) -> None:
         """Read the participant's events, as a user's program may."""
         if isinstance(event, EpochCommitted | EpochAborted):
-            how = "committed" if isinstance(event, EpochCommitted) else "aborted"
-            self.cluster.oracles.told(self.name, int(event.epoch), how)
+            outcome = "committed" if isinstance(event, EpochCommitted) else "aborted"
+            self.cluster.oracles.told(self.name, int(event.epoch), outcome)
 
     def _ran(self, main: asyncio.Future[str]) -> None:
         if main.cancelled():
@@ -250,15 +252,15 @@ class ParticipantLife(Process):
             self.loop.fail(error)
 
     def restored_begins(self, restored: bool) -> None:  # noqa: FBT001 - the effect's field
-        """Its agents run from here on."""
+        """Record in the ground truth that the agents start running."""
         self.ghost.begun(restored=restored)
 
     def has_begun(self, driver: Driver) -> None:
-        """The participant has started, and has its parts."""
+        """Keep references to the components of the started driver."""
         self.driver, self.machine, self.hosts = driver, driver.machine, driver.roster.hosts
 
     def entered(self) -> None:
-        """The participant has restored its agents and turns to the others."""
+        """Pick up the scheduler when the participant starts its transport."""
         assert self.driver is not None, "its parts are there"
         self.scheduler = self.driver.scheduler
 
@@ -284,18 +286,18 @@ class ParticipantLife(Process):
             self.folder.dead = True
 
     def end(self, reason: str) -> None:
-        """This process ends. A supervisor starts the next one."""
+        """Exit the process. The cluster restarts it, as a supervisor would."""
         if self.alive:
             self.ended = reason
             self.note("Ended", reason)
             self.cluster.participant_ended(self)
 
     def note(self, what: str, detail: str) -> None:
-        """Into the trace."""
+        """Add an event to the trace."""
         self.cluster.trace.note(self.now, self.name, what, detail)
 
     def probe_cut(self) -> None:
-        """The local state is recorded now. Count it as a probe if it is a rare one."""
+        """Hit coverage probes for rare local states at a cut."""
         probe = self.cluster.probes.hit
         for host in self.hosts:
             if host.turn is not None:
@@ -304,7 +306,7 @@ class ParticipantLife(Process):
                 probe("cut.long_mailbox")
 
     def probe_channels(self, effect: ChannelsRecorded) -> None:
-        """The channel states are recorded."""
+        """Hit coverage probes for rare channel states."""
         probe = self.cluster.probes.hit
         if sum(1 for channel in effect.channels if channel.items) >= 2:
             probe("cut.two_channels_in_flight")
@@ -329,7 +331,7 @@ class ParticipantLife(Process):
         return None
 
     def run(self, work: Coroutine[Any, Any, None], *, name: str) -> None:
-        """Run code of somebody who uses this participant, in its event loop."""
+        """Run a simulated user's coroutine on this participant's event loop."""
         self.loop.create_task(work, name=name).add_done_callback(self._user_ended)
 
     def _user_ended(self, task: asyncio.Future[None]) -> None:
@@ -351,7 +353,7 @@ class ParticipantLife(Process):
         return self.member and self.driver is not None and self.driver.input.busy
 
     def parked_steps(self) -> list[str]:
-        """Tokens of steps for which turns wait."""
+        """Return the ids of the steps on which turns are parked."""
         if not self.member:
             return []
         return [parked.token for parked in self.participant.parked]
@@ -367,7 +369,7 @@ class ParticipantLife(Process):
         return await self.driver.operator_answers.answer(asked)
 
     def open_questions(self) -> list[tuple[str, str]]:
-        """Open questions: token, and order."""
+        """Return (question id, order id) for each open question."""
         if not self.member:
             return []
         return [(question.token, str(question.question["order"])) for question in self.participant.questions()]
@@ -375,30 +377,30 @@ class ParticipantLife(Process):
     # --- from the network, and from faults ----------------------------------------------------------------------------
 
     def frame_received(self, frame: bytes) -> None:
-        """A callback of the loop."""
+        """Deliver a frame on the event loop."""
         self.loop.call_soon(self._wire.frame_received, frame)
 
     def order_comes_late(self, message: ToParticipant) -> None:
-        """An order for an earlier process of this participant arrives here, as from a queue."""
+        """Deliver a stale command that was meant for an earlier process of this participant."""
         assert self.driver is not None, "it has had orders before"
         self.loop.call_soon(self.driver.coordinators.control_received, message)
 
     def peer_connected(self, peer: str) -> None:
-        """A callback of the loop."""
+        """Report a new peer connection on the event loop."""
         self.loop.call_soon(self._wire.peer_connected, peer)
 
     def peer_disconnected(self, peer: str, reason: str) -> None:
-        """A callback of the loop."""
+        """Report a lost peer connection on the event loop."""
         self.loop.call_soon(self._wire.peer_disconnected, peer, reason)
 
     def leave(self) -> None:
-        """Leave in order, in half of the cases after everything is done here."""
+        """Leave gracefully. In half of the cases, finish all local work first."""
         drain = bool(self.control_random.chance(1, 2))
         self.loop.create_task(self._leave(drain=drain), name="leave")
 
     async def _leave(self, *, drain: bool) -> None:
         try:
-            # With little time, turns are cut short.
+            # The short timeout interrupts running turns.
             seconds = self.control_random.pick((3.0, LEAVE_SECONDS)) if self.deploying else LEAVE_SECONDS
             await self.participant.leave(timeout=seconds, drain=drain, keep_agents=self.deploying)
         except (TimeoutError, SnapshotError) as error:
@@ -407,6 +409,6 @@ class ParticipantLife(Process):
                 self.leave()
 
     def stop(self) -> None:
-        """The program is told to end, as by Ctrl-C."""
+        """Cancel the main program, as Ctrl-C does."""
         if self.main is not None:
             self.main.cancel()

@@ -1,7 +1,7 @@
 """Both ends of a control connection, with the methods of the WebSockets that the drivers use.
 
-A socket gives bytes to a line and takes them from it. Bytes that the peer's process has not read fill a window. When it is full the sender
-waits, as for a full TCP buffer.
+The sockets exchange messages over a `ControlLine`. Unread bytes fill a window. When it is full the sender blocks, as it
+would on a full TCP buffer.
 """
 
 from __future__ import annotations
@@ -40,13 +40,13 @@ class _Socket:
     # --- from the line ------------------------------------------------------------------------------------------------
 
     def arrived(self, data: bytes) -> None:
-        """A message is here."""
+        """Queue an incoming message."""
         if not self._closing:
             self._inbox.append(data)
             self._wake()
 
     def lost(self, reason: str) -> None:
-        """The line is gone. Messages that arrived before can still be read."""
+        """Mark the connection as lost. Messages that have already arrived can still be read."""
         if not self._gone.done():
             self.close_code = self.close_code or ABNORMAL
             self.reason = reason
@@ -55,14 +55,14 @@ class _Socket:
         self.room()
 
     def room(self) -> None:
-        """The peer has read something."""
+        """Wake a sender that is waiting for window capacity."""
         if self._room is not None and not self._room.done():
             self._room.set_result(None)
 
     # --- for the driver -----------------------------------------------------------------------------------------------
 
     async def receive(self) -> WSMessage:
-        """The next message, or news of the end."""
+        """Return the next message, or a CLOSING or CLOSED message."""
         while True:
             if self._inbox:
                 data = self._inbox.popleft()
@@ -75,7 +75,7 @@ class _Socket:
             await self._news
 
     async def send_bytes(self, data: bytes) -> None:
-        """Hand one message over; waits while the window is full."""
+        """Send one message, and wait while the window is full."""
         if self._closing or self._gone.done():
             raise ConnectionResetError("Cannot write to closing transport")
         self._line.put(data, up=self._up)

@@ -1,4 +1,4 @@
-"""The object store as one process sees it: calls that block a thread, with the faults of `simulations.world.storage.object_store`."""
+"""One process's blocking client for the simulated object store (`simulations.world.storage.object_store`)."""
 
 from __future__ import annotations
 
@@ -23,22 +23,22 @@ _Result = TypeVar("_Result")
 
 
 class _InTurn(DistantReads):
-    """A world has one thread."""
+    """Runs parallel reads sequentially, because the simulator has one thread."""
 
     def side_by_side(self, work: Callable[[_Item], _Result], items: Iterable[_Item]) -> list[_Result]:
         return list(map(work, items))
 
 
 class ProcessStore:
-    """An `ObjectStore`. The thread that calls has waited already."""
+    """An `ObjectStore` with injected faults. Calls take no time: the simulated thread has already added the latency."""
 
     def __init__(self, cluster: SimulatedCluster, name: str, life: int) -> None:
         self._cluster = cluster
         self._name = name
         self.rotten: list[str] = []
-        """Keys of which it was given wrong bytes. The oracles read and clear it."""
+        """Keys whose reads returned corrupt bytes. The oracles read and clear this."""
         self.got: set[str] = set()
-        """Keys that were read whole; likewise."""
+        """Keys that were read in full. The oracles read and clear this."""
         self.distant = _InTurn() if cluster.options.bucket else None
         self._random = stream(cluster.options.seed, f"store:{name}:{life}")
 
@@ -55,12 +55,12 @@ class ProcessStore:
                 late = SECOND + self._random.below(4 * SECOND)
                 self._cluster.world.after(late, self._random, self._put_late, key, data)
             raise StoreError("put", key, "no answer", errno_name="ETIMEDOUT", definite=False)
-        unheard = store.unheard and self._random.chance(store.unheard, 1000)
+        response_lost = store.unheard and self._random.chance(store.unheard, 1000)
         try:
             result = store.put_plain(self._name, key, data)
         except DiedInPut:
             raise Killed from None
-        if unheard:
+        if response_lost:
             self._cluster.probes.hit("store.timeout_after_success")
             raise StoreError("put", key, "no answer", errno_name="ETIMEDOUT", definite=False)
         return result

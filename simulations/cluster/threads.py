@@ -1,7 +1,7 @@
 """Simulated threads, which block in the store and take virtual time.
 
-A thread's work begins after a delay and runs in one event. Its caller learns the outcome later, or never, if an answer is lost. While the
-store hangs, work does not begin. It begins when the store works again, even if nobody waits for it any more.
+A job starts after a delay and runs within one event. Its caller gets the outcome later, or never if the response is
+lost. While the store hangs, jobs do not start. They run when it recovers, even if their callers have given up.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class SimulatedThreads(Executor):
         self._free = count
         self._waiting: deque[tuple[Future[Any], Callable[[], Any]]] = deque()
         self._writing: dict[int, Callable[[], Any]] = {}
-        """Calls of the process's own disk that have begun, by number."""
+        """Local disk operations in progress, by number."""
         self._number = 0
 
     def submit(self, fn: Callable[..., Any], /, *args: Any, **more: Any) -> Future[Any]:  # noqa: ANN401 - the function's own
@@ -50,7 +50,7 @@ class SimulatedThreads(Executor):
         return future
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:  # noqa: FBT001, FBT002 - as its base
-        """Begin no more work. Work that runs goes on."""
+        """Cancel queued jobs if requested. Running jobs continue."""
         while cancel_futures and self._waiting:
             self._waiting.popleft()[0].cancel()
 
@@ -78,7 +78,7 @@ class SimulatedThreads(Executor):
         return work()
 
     def _unless_too_late(self, stops: int, work: Callable[[], Any]) -> Any:  # noqa: ANN401 - the work's own
-        """A dead process's last write may reach its disk, but not after a power loss or the start of the next process."""
+        """Run a write. That of a dead process may still reach the disk, but not after a power loss or a restart."""
         cluster, process = self._cluster, self._process
         if not process.alive and (
             cluster.disk_of(process.name).stops != stops or cluster.lives.get(process.name) is not process
@@ -87,7 +87,7 @@ class SimulatedThreads(Executor):
         return work()
 
     def die(self, disk: LocalDisk) -> None:
-        """The process is killed. All of its last write is on the disk, or a part of it, or nothing."""
+        """Apply the pending writes of a killed process completely, partially or not at all."""
         writing, self._writing = self._writing, {}
         for work in writing.values():
             if not self._random.chance(1, 2):
@@ -99,7 +99,7 @@ class SimulatedThreads(Executor):
                 files.die_at = None
 
     def due(self, future: Future[Any], work: Callable[[], Any]) -> None:
-        """The request reaches the store, unless the store hangs."""
+        """Run a job whose latency has elapsed, or suspend it while the store hangs."""
         cluster, process = self._cluster, self._process
         if cluster.hangs(process.name):
             cluster.probes.hit("store.hung")

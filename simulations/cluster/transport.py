@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 def secret_of(cluster: SimulatedCluster, participant: str) -> bytes:
-    """What a participant is given: the cluster's secret, or a key of its own."""
+    """Return a participant's credentials: the cluster secret, or its own key file."""
     keys = cluster.keys
     if not isinstance(keys, SeparateKeys):
         return cluster.secret
@@ -32,7 +32,7 @@ class SimulatedTransport:
         self._life = life
         self._sink: FrameSink | None = None
         self.sent = b""
-        """The frame that it was given last."""
+        """The most recently sent frame."""
 
     @property
     def address(self) -> str:
@@ -66,7 +66,7 @@ class SimulatedTransport:
     # --- from the network, as callbacks of the loop -------------------------------------------------------------------
 
     def frame_received(self, frame: bytes) -> None:
-        """A frame is here."""
+        """Pass an incoming frame to the participant, unless its machine is partitioned."""
         if self._sink is not None and not self._cluster.fleet.loses_frames(self._life.place):
             self._life.observer.frame = frame
             try:
@@ -77,11 +77,11 @@ class SimulatedTransport:
             self._sink.frame_received(frame)
 
     def peer_connected(self, peer: str) -> None:
-        """A connection is there."""
+        """Report a new connection to the participant."""
         if self._sink is not None:
             self._sink.peer_connected(peer)
 
     def peer_disconnected(self, peer: str, reason: str) -> None:
-        """A connection is gone."""
+        """Report a lost connection to the participant."""
         if self._sink is not None:
             self._sink.peer_disconnected(peer, reason)

@@ -1,1 +1,1 @@
-"""Faults, and how a seed draws them."""
+"""Fault injection, and the generation of fault schedules from a seed."""

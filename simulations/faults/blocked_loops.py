@@ -1,7 +1,10 @@
-"""The fault ``block-loop``: user code holds a participant's event loop, and its watchdog speaks for it.
+"""The ``block-loop`` fault: user code blocks a participant's event loop, while its watchdog reports it as alive.
 
-No event of the process runs meanwhile. `Fault.other` may be ``joining`` (it begins as soon as the process has a session)
-or ``freezes`` (afterwards the process is stopped, so its watchdog falls silent).
+The process (`life`) is suspended, and this module sends the reports that its watchdog subprocess would send. The leader
+must not declare the participant lost while they arrive. `Fault.other` selects a variant:
+
+* ``joining``: the block starts as soon as the process has a session.
+* ``freezes``: the process then freezes completely, so the reports stop. The leader must notice within `FOUND_NS`.
 """
 
 from __future__ import annotations
@@ -23,14 +26,14 @@ if TYPE_CHECKING:
     from simulations.options import Run
 
 BLOCKED_ONE_OF: Final = 10
-"""One of so many worlds has a blocked loop."""
+"""One in this many runs has a blocked loop."""
 _TELL_NS: Final = round(TELL_SECONDS * SECOND)
 _FIRST_NS: Final = round(SILENT_SECONDS * SECOND)
 _LOOK_NS: Final = 20 * MS
 
 
 def add_blocked_loop(run: Run) -> None:
-    """Add a blocked loop to a run, with something that happens meanwhile. The phase of faults grows to hold it."""
+    """Add a blocked loop and a concurrent event to a run, and extend the fault phase to cover them."""
     options = run.options
     random = stream(options.seed, "blocked loop")
     who = random.pick(names_of(options))
@@ -48,7 +51,7 @@ def add_blocked_loop(run: Run) -> None:
             faults.append(Fault(kind="cut-control", at_ns=during, who=who))
         case "joining":
             block.other, block.at_ns, block.for_ns = "joining", 300 * MS, max(length, 12 * SECOND)
-            # Other faults come afterwards. With the next leader or topology it would be no newcomer any more.
+            # Postpone the other faults: after a new leader or topology, the participant would no longer be joining.
             options.faults_ns += block.for_ns
             for later in run.faults:
                 later.at_ns += block.for_ns
@@ -65,7 +68,7 @@ def add_blocked_loop(run: Run) -> None:
 
 
 def block_loop(cluster: SimulatedCluster, fault: Fault) -> bool:
-    """Begin the fault; returns whether there is a process for it."""
+    """Start the fault. Return False if the target process is not running."""
     life = cluster.lives.get(fault.who)
     if life is None or not life.alive or life.asleep is not None:
         return False
@@ -74,7 +77,7 @@ def block_loop(cluster: SimulatedCluster, fault: Fault) -> bool:
 
 
 class _BlockedLoop:
-    """One fault, with the watchdog of its process."""
+    """One active fault, which also plays the part of the process's watchdog."""
 
     def __init__(self, cluster: SimulatedCluster, life: ParticipantLife, fault: Fault) -> None:
         self._cluster = cluster
@@ -83,7 +86,7 @@ class _BlockedLoop:
         self._random = stream(cluster.options.seed, f"watchdog:{life.name}:{fault.at_ns}")
 
     def begin(self) -> None:
-        """Hold the loop, now or when the process has registered."""
+        """Block the loop now or, in the ``joining`` variant, once the process has registered."""
         cluster, life, world = self._cluster, self._life, self._cluster.world
         if cluster.healing or not life.alive or life.asleep is not None:
             return
@@ -98,9 +101,10 @@ class _BlockedLoop:
         return record.session if record is not None and record.live and record.boot_id == self._life.boot_id else 0
 
     def _tell(self, end: int) -> None:
+        """Send a watchdog report to every reachable coordinator, and repeat until time `end`."""
         cluster, life, world = self._cluster, self._life, self._cluster.world
         if life.asleep is None:
-            return  # it has died, or the world is healed
+            return  # the process has died, or the fault phase has ended
         for name, coordinator in cluster.log.lives.items():
             if not cluster.control_blocked(life.name, name):
                 world.after(cluster.options.latency_ns, self._random, coordinator.enter, self._arrives, coordinator)

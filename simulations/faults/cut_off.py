@@ -1,4 +1,4 @@
-"""Draws worlds in which hosts are cut off from the cluster, still reach the bank, and are replaced meanwhile."""
+"""Generates runs in which a host is partitioned from the cluster and replaced, but can still call the external bank."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from simulations.world.prng import log_uniform, stream
 from simulations.world.topologies import names_of
 
 CUT_OFF_ONE_OF: Final = 3
-"""One of so many seeds with a world outside has such a world."""
+"""One in this many seeds with external services gets such a run."""
 _BESIDE: Final = ("crash", "crash-leader", "pause", "pause-coordinator", "split-leader", "store-fail", "store-stuck")
-"""Kinds of faults that may come on top."""
+"""Fault kinds that may be added to the partition."""
 
 
 def draw_cut_off(seed: int) -> Run:
-    """A world with the workload `orders`. One host is cut off for longer than its takeover takes."""
+    """Generate an `orders` run in which one host is partitioned for longer than its takeover takes."""
     random = stream(seed, "cut off")
     turns = bool(random.chance(1, 2))
     options = draw_run(seed, recovery=True, workload="orders", turns=turns, elsewhere=True, deploys=False).options
@@ -27,11 +27,11 @@ def draw_cut_off(seed: int) -> Run:
     options.takeover_ns = log_uniform(random, 10 * MS, 2 * SECOND)
     options.tick_ns, options.burst = max(options.tick_ns, 500 * MS), 1
     who, at = random.pick(names_of(options)), random.between(3 * SECOND // 2, 3 * SECOND)
-    rest = options.faults_ns - at
-    faults = [Fault(kind=kind, at_ns=at, for_ns=rest, who=who) for kind in ("block-control", "partition")]
+    remaining_ns = options.faults_ns - at
+    faults = [Fault(kind=kind, at_ns=at, for_ns=remaining_ns, who=who) for kind in ("block-control", "partition")]
     if random.chance(2, 3):
-        # At any moment until the takeover, so that its last renewal may come just before the fence.
+        # The host loses the store at any time until the takeover, so its last lease renewal may just precede the fence.
         lost_at = at + random.below(options.lease_ns + options.takeover_ns + 500 * MS)
-        faults.append(Fault(kind="store-down", at_ns=lost_at, for_ns=rest, who=who))
+        faults.append(Fault(kind="store-down", at_ns=lost_at, for_ns=remaining_ns, who=who))
     faults += draw_faults(options, [kind for kind in _BESIDE if random.chance(1, 8)])
     return Run(options=options, faults=sorted(faults, key=lambda fault: (fault.at_ns, fault.kind)))

@@ -1,7 +1,7 @@
 """The fault `recover`: all coordinators lose their data, and an operator runs `cleancut recover`.
 
-The store's copy of the ledger is `rate` milliseconds old. With `nth` 2 the store counts as put back, so everybody goes back, and the
-database has lost the finished steps of orders.
+The ledger's backup in the store is `Fault.rate` milliseconds old. If `Fault.nth` is 2, the store counts as restored
+from a backup: all participants roll back, and the database has lost the completed steps of the `orders` workload.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ if TYPE_CHECKING:
 
 
 def recover(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
-    """See the module."""
+    """Schedule the fault. Return False, because it is counted only when it takes effect."""
     world, random, log = cluster.world, cluster.fleet.random, cluster.log
 
     def strike(copied: int) -> None:
         if cluster.healing:
             return
         history = cluster.oracles.history
-        # A manifest on its way would come after the command has read the store, and operators stop the coordinators before.
+        # Wait for in-flight manifests: a real operator stops the coordinators before the command reads the store.
         if history.applied < len(log.entries) or SEALED in history.states.values() or not history.recoverable:
             world.after(20 * MS, random, strike, copied if history.recoverable else len(log.entries))
             return
@@ -42,8 +42,8 @@ def recover(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool
 
 def _make_anew(cluster: SimulatedCluster, fault: Fault, copied: int) -> None:
     log, loses_steps = cluster.log, fault.nth == 2
-    at_rest = cluster.all_members() and log.leader is not None and not log.leader.ledger.state.topology.leaving
-    must_go_on = at_rest and copied == len(log.entries) and not loses_steps
+    is_stable = cluster.all_members() and log.leader is not None and not log.leader.ledger.state.topology.leaving
+    must_continue = is_stable and copied == len(log.entries) and not loses_steps
     for name in log.names:
         cluster.crash_coordinator(name, fault.for_ns)
     old, copy = Ledger(cluster.name), Ledger(cluster.name)
@@ -52,12 +52,13 @@ def _make_anew(cluster: SimulatedCluster, fault: Fault, copied: int) -> None:
     copy.load(copy_of(old.state).ledger)
     at = cluster.wall("")
     with without_files_and_threads():
-        made = make_anew(
+        rebuilt = make_anew(
             cluster.store.meant, cluster.keys, cluster.name, [copy], lambda *_: None, at=at, put_back=loses_steps
         )
-    state = made.ledger.state
-    recovery.mark_gap(state, recovery.Evidence(horizon=made.horizon), at=at)
-    # A pair, or a customer's second visit, may be paid by another turn next time. Only a key would let a resolver find that.
+    state = rebuilt.ledger.state
+    recovery.mark_gap(state, recovery.Evidence(horizon=rebuilt.horizon), at=at)
+    # A paired order, or a customer's second visit, may be paid by a different turn after the rollback. A resolver could
+    # find that payment only by a step key, so those records are kept.
     if loses_steps and cluster.options.workload == "orders":
         for rows in cluster.fleet.server.tables.steps.rows.values():
             done = [row for row in rows.values() if (row.kind, row.state) == ("step", "done")]
@@ -67,5 +68,5 @@ def _make_anew(cluster: SimulatedCluster, fault: Fault, copied: int) -> None:
     log.term = state.term
     for name in log.names:
         cluster.keep_dump(name, (copy_of(state, recovered_at=at).ledger, len(log.entries)))
-    cluster.oracles.history.recovered(made.ledger, must_go_on=must_go_on)
+    cluster.oracles.history.recovered(rebuilt.ledger, must_go_on=must_continue)
     cluster.probes.hit("recover.went_back" if state.leap is None else "recover.went_on")

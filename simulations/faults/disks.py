@@ -1,4 +1,4 @@
-"""A participant's disk is lost whole, and an empty one or an older copy takes its place."""
+"""The ``disk-lost`` fault: a participant's disk is replaced by an empty one or by an older copy."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ _LOOK_NS: Final = 150 * MS
 
 
 def lose_disk(cluster: SimulatedCluster, fault: Fault) -> bool:
-    """A participant dies, and comes back with an empty disk.
+    """Crash a participant and restart it with an empty disk.
 
-    With a `rate`, the disk is only copied now. It is lost after the participant has been in a later epoch, and the copy
-    comes back. A copy that is newer than the newest epoch need not be noticed.
+    If `fault.rate` is set, copy the disk now, and revert to that copy once the participant is in a later committed
+    epoch. The wait is needed because the product need not detect a copy that is newer than the latest epoch.
     """
     if not fault.rate:
         return _lose(cluster, fault)
@@ -26,7 +26,7 @@ def lose_disk(cluster: SimulatedCluster, fault: Fault) -> bool:
     logs, small, owner = {name: files.copy() for name, files in disk.logs.items()}, dict(disk.small), disk.owner
     newest, random = max(history.states, default=0), stream(cluster.options.seed, "older copy")
 
-    def look() -> None:
+    def poll() -> None:
         if cluster.healing:
             return
         epoch = history.committed
@@ -34,10 +34,10 @@ def lose_disk(cluster: SimulatedCluster, fault: Fault) -> bool:
             disk.logs, disk.small, disk.owner = logs, small, owner
             cluster.probes.hit("disk.older_copy")
         else:
-            cluster.world.after(_LOOK_NS, random, look)
+            cluster.world.after(_LOOK_NS, random, poll)
 
     if owner is not None:
-        look()
+        poll()
     return owner is not None
 
 

@@ -1,4 +1,7 @@
-"""Draws the worlds of `--workload fleet`: small ones with the logs in a database, whose hosts vanish or are cut off."""
+"""Generates the runs of `--workload fleet`: small clusters with logs in a database, whose hosts vanish or are isolated.
+
+`simulations.faults.hosts` implements the fault kinds, and says what `rate` and `nth` mean for each.
+"""
 
 from __future__ import annotations
 
@@ -12,15 +15,27 @@ from simulations.world.topologies import names_of
 
 _WORKLOADS: Final = ("orders", "orders", "calls", "customers")
 _BESIDE: Final = (
-    "crash", "crash-leader", "cut", "cut-control", "deploy", "go-back", "move", "pause", "pause-coordinator", "restore",
-    "split-leader", "store-fail", "store-stuck", "twin",
-)  # fmt: skip
-"""Kinds of faults that may come on top."""
+    "crash",
+    "crash-leader",
+    "cut",
+    "cut-control",
+    "deploy",
+    "go-back",
+    "move",
+    "pause",
+    "pause-coordinator",
+    "restore",
+    "split-leader",
+    "store-fail",
+    "store-stuck",
+    "twin",
+)
+"""General fault kinds that may be added to the host losses."""
 _NOT_IN_A_DATABASE: Final = ("local-lost", "local-rot", "local-fails")
 
 
 def draw_fleet(seed: int) -> Run:
-    """A world in which at least one host is lost for longer than `takeover_after`."""
+    """Generate a run in which at least one host is lost for longer than `takeover_after`."""
     random = stream(seed, "fleet worlds")
     workload, turns = random.pick(_WORKLOADS), bool(random.chance(3, 4))
     options = draw_run(seed, recovery=True, workload=workload, turns=turns, elsewhere=True, deploys=True).options
@@ -60,16 +75,18 @@ def draw_fleet(seed: int) -> Run:
     if random.chance(1, 4):
         add("vanish-arriving", random.below(at + 1), rate=random.below(2))
     if workload == "customers" and options.spares:
-        late = stream(seed, "fleet joiners")
-        rate, for_ns = log_uniform(late, 1, 200), log_uniform(late, SECOND, 4 * SECOND)
-        faults.append(Fault(kind="vanish-joining", at_ns=0, for_ns=for_ns, rate=rate, nth=late.pick((1, 1, 2))))
-    in_step = stream(seed, "fleet restores")
-    if workload != "calls" and in_step.chance(1, 3):
-        at_ns, for_ns = in_step.below(options.faults_ns // 2), in_step.between(50 * MS, 700 * MS)
+        joiner_random = stream(seed, "fleet joiners")
+        rate, for_ns = log_uniform(joiner_random, 1, 200), log_uniform(joiner_random, SECOND, 4 * SECOND)
+        faults.append(
+            Fault(kind="vanish-joining", at_ns=0, for_ns=for_ns, rate=rate, nth=joiner_random.pick((1, 1, 2)))
+        )
+    restore_random = stream(seed, "fleet restores")
+    if workload != "calls" and restore_random.chance(1, 3):
+        at_ns, for_ns = restore_random.below(options.faults_ns // 2), restore_random.between(50 * MS, 700 * MS)
         faults.append(Fault(kind="restore-in-step", at_ns=at_ns, for_ns=for_ns))
-    in_claim = stream(seed, "fleet moves")
-    if workload == "orders" and turns and in_claim.chance(1, 2):
-        faults.append(Fault(kind="move-in-claim", at_ns=in_claim.below(options.faults_ns // 2), for_ns=300 * MS))
+    move_random = stream(seed, "fleet moves")
+    if workload == "orders" and turns and move_random.chance(1, 2):
+        faults.append(Fault(kind="move-in-claim", at_ns=move_random.below(options.faults_ns // 2), for_ns=300 * MS))
     disaster = stream(seed, "fleet disasters")
     if disaster.chance(1, 6):
         at_ns, for_ns = disaster.below(options.faults_ns - SECOND), log_uniform(disaster, 50 * MS, 2 * SECOND)

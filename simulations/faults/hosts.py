@@ -1,4 +1,9 @@
-"""What happens to hosts whose logs are in a database, and to that database. `simulations.faults.fleet` draws these faults."""
+"""Faults for hosts whose logs are in a database, and for that database. `simulations.faults.fleet` generates them.
+
+A start function returns True if the fault should be counted now; the others count themselves when they trigger. A host
+that *vanishes* never returns, so a recovery worker on another host must recover its log. `cluster.healing` is true once
+the fault phase is over, and a `life` is one process instance.
+"""
 
 from __future__ import annotations
 
@@ -25,12 +30,12 @@ if TYPE_CHECKING:
 
 
 def _vanish(cluster: SimulatedCluster, fault: Fault, _injector: object = None) -> bool:
-    """A host is gone for good, also the last one. A spare one starts in its place after the fault's time, under another id."""
+    """Remove a host permanently, even the last one. A spare with a different id replaces it after `for_ns`."""
     name = fault.who
     spare = next(
-        (each for each in cluster.spares if each in cluster.lasting and each not in cluster.fleet.vanished), None
+        (host for host in cluster.spares if host in cluster.lasting and host not in cluster.fleet.vanished), None
     )
-    staying = [each for each in cluster.participants if each not in cluster.lasting and each != name]
+    staying = [host for host in cluster.participants if host not in cluster.lasting and host != name]
     if name in cluster.absent or not (spare or staying):
         return False
     cluster.absent[name] = cluster.lasting[name] = None
@@ -45,7 +50,7 @@ def _vanish(cluster: SimulatedCluster, fault: Fault, _injector: object = None) -
 
 
 def _vanish_standing_in(cluster: SimulatedCluster, fault: Fault, _injector: object) -> bool:
-    """The host of the next stand-in vanishes, `rate` milliseconds after that has begun."""
+    """Remove the host of the next recovery worker, `rate` milliseconds after the worker starts."""
 
     def strike(life: StandInLife) -> None:
         if not cluster.healing:
@@ -59,7 +64,7 @@ def _vanish_standing_in(cluster: SimulatedCluster, fault: Fault, _injector: obje
 
 
 def _vanish_arriving(cluster: SimulatedCluster, fault: Fault, _injector: object) -> bool:
-    """The next host that is given agents vanishes before its log has them. With `rate` it only crashes."""
+    """Remove the next host that receives agents, before it has logged them. If `rate` is set, only crash it."""
 
     def strike(name: str) -> None:
         if not cluster.healing and not (fault.rate and cluster.crash_participant(name, fault.for_ns)):
@@ -70,7 +75,7 @@ def _vanish_arriving(cluster: SimulatedCluster, fault: Fault, _injector: object)
 
 
 def _lose(cluster: SimulatedCluster, fault: Fault) -> None:
-    """A host vanishes. With `nth` 2 it is cut off, from its database too."""
+    """Remove a host or, if `nth` is 2, partition it from both the cluster and the database."""
 
     def end() -> None:
         if not cluster.healing:
@@ -84,9 +89,9 @@ def _lose(cluster: SimulatedCluster, fault: Fault) -> None:
 
 
 def _vanish_beginning(cluster: SimulatedCluster, fault: Fault, _injector: object) -> bool:
-    """The next host that the ledger lets begin, at its start or after a rollback, is lost before it has heard of that."""
+    """Lose the next host that the ledger admits, at startup or after a rollback, before the host learns of that."""
 
-    def look() -> None:
+    def poll() -> None:
         state = None if cluster.log.leader is None else cluster.log.leader.ledger.state
         for member in state.topology.members if state is not None and state.incarnation_begun else ():
             life = cluster.participant(member.id)
@@ -95,28 +100,28 @@ def _vanish_beginning(cluster: SimulatedCluster, fault: Fault, _injector: object
                 cluster.world.after(wait_ns, cluster.fleet.random, _lose, cluster, replace(fault, who=member.id))
                 return
         if not cluster.healing:
-            cluster.world.after(MS, cluster.fleet.random, look)
+            cluster.world.after(MS, cluster.fleet.random, poll)
 
-    look()
+    poll()
     return True
 
 
 def _vanish_joining(cluster: SimulatedCluster, fault: Fault, _injector: object) -> bool:
     """The next spare host that joins is lost `rate` milliseconds later."""
 
-    def look() -> None:
+    def poll() -> None:
         lives = (cluster.participant(name) for name in cluster.spares)
-        if life := next((each for each in lives if each is not None and each.ghost.session), None):
+        if life := next((spare for spare in lives if spare is not None and spare.ghost.session), None):
             cluster.world.after(fault.rate * MS, cluster.fleet.random, _lose, cluster, replace(fault, who=life.name))
         elif not cluster.healing:
-            cluster.world.after(20 * MS, cluster.fleet.random, look)
+            cluster.world.after(20 * MS, cluster.fleet.random, poll)
 
-    look()
+    poll()
     return True
 
 
 def _restore_in_step(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
-    """An operator asks for a rollback just when a step begins. The other hosts get their orders late, by the fault's time."""
+    """Request a rollback just as a step starts. The other hosts receive their restore commands `for_ns` late."""
 
     def wait() -> None:
         cluster.probes.arm("effect.claimed", 1, lambda who: cluster.world.after(0, cluster.fleet.random, strike, who))
@@ -144,10 +149,10 @@ def _restore_in_step(cluster: SimulatedCluster, fault: Fault, injector: Injector
 
 
 def _move_in_claim(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
-    """An operator moves all agents of a host while its database holds back a claim, and lists the steps there.
+    """Move all of a host's agents while the database delays a step's claim, and list the steps on that host.
 
-    The database answers once the host has its restore order, or after the fault's time. So the step begins in the middle of
-    the rollback, and may still run when its agent comes to it at the other host.
+    The database responds once the host has its restore command, or after `for_ns`. The step therefore starts during the
+    rollback, and may still be running when its agent reaches the same step on the new host.
     """
     world, random = cluster.world, cluster.fleet.random
 
@@ -159,8 +164,14 @@ def _move_in_claim(cluster: SimulatedCluster, fault: Fault, injector: Injector) 
         if cluster.healing:
             return
         members = () if leader is None else leader.ledger.state.topology.members
-        others = [each.id for each in members if each.id != who]
-        moves = tuple((agent, to) for to in others[:1] for each in members if each.id == who for agent in each.agents)
+        others = [member.id for member in members if member.id != who]
+        moves = tuple(
+            (agent, target)
+            for target in others[:1]
+            for member in members
+            if member.id == who
+            for agent in member.agents
+        )
         if leader is None or life is None or life.host is not None or not moves:
             wait()
             return
@@ -168,13 +179,13 @@ def _move_in_claim(cluster: SimulatedCluster, fault: Fault, injector: Injector) 
         request = RestoreRequested(request=f"move-in-claim-{fault.at_ns}", epoch=None, reason=REASON, moves=moves)
         leader.enter(leader.feed, request)
         injector.count(fault.kind)
-        look(life, life.machine.incarnation, world.now + fault.for_ns)
+        poll(life, life.machine.incarnation, world.now + fault.for_ns)
 
-    def look(life: ParticipantLife, incarnation: int, until: int) -> None:
+    def poll(life: ParticipantLife, incarnation: int, until: int) -> None:
         if cluster.healing:
             return
         if life.alive and life.machine.incarnation == incarnation and world.now < until:
-            world.after(5 * MS, random, look, life, incarnation, until)
+            world.after(5 * MS, random, poll, life, incarnation, until)
             return
         life.enter(lambda: life.run(_list_steps(life), name="an operator lists the steps"))
         _end_down(cluster, replace(fault, who=life.name))
@@ -195,7 +206,7 @@ def _leader_that_restores(cluster: SimulatedCluster) -> CoordinatorLife | None:
 
 
 def _cut_off(cluster: SimulatedCluster, fault: Fault, _injector: object) -> bool:
-    """A host reaches neither peers nor coordinators. It still reaches the database, the store and the bank."""
+    """Partition a host from its peers and coordinators. It still reaches the database, the store and the bank."""
     cluster.fleet.cut_off.append(fault.who)
     cluster.block_control(fault.who, "")
     return True
@@ -207,7 +218,7 @@ def _end_cut_off(cluster: SimulatedCluster, fault: Fault) -> None:
 
 
 def _unreachable(cluster: SimulatedCluster, fault: Fault, _injector: object) -> bool:
-    """A worker reaches the leader and the database, but its own port answers nobody."""
+    """Make a worker's own port unresponsive. It still reaches the leader and the database."""
     cluster.fleet.unreachable.append(fault.who)
     return True
 
@@ -251,4 +262,4 @@ FLEET_KINDS: Final[dict[str, tuple[Any, Any]]] = {
     "database-unheard": (_unheard, _end_unheard),
     **dict.fromkeys(OPERATIONS, (operate, None)),
 }
-"""As `simulations.faults.injection.KINDS`."""
+"""Fault kind -> (start function, end function or None). Merged into `simulations.faults.injection.KINDS`."""

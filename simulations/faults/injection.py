@@ -1,7 +1,10 @@
-"""What can go wrong, and how a run's faults are carried out.
+"""The catalog of fault kinds (`KINDS`), and the injector that applies a run's faults.
 
-A fault is an entry of a list: kind, instant, length, and whom it hits. `inject` puts the list into a world. `Injector.fired` counts the
-faults of each kind that have done something, because a fault without an effect tests nothing. `simulations.faults.swarm` draws the lists.
+A `Fault` has a kind, a start time, a duration and a target. `simulations.faults.swarm` generates lists of them, and
+`Injector.inject` schedules a list. `Injector.fired` counts only faults that took effect, since the others test nothing.
+
+`cluster.healing` is true once the fault phase is over; no fault may start after that. A `life` is one process instance,
+and a *point* is a named failpoint in the protocol.
 """
 
 from __future__ import annotations
@@ -36,20 +39,20 @@ if TYPE_CHECKING:
     from simulations.cluster.coordinator import CoordinatorLife
 
 TAKEOVER_NS: Final = 20 * SECOND
-"""Time after which a participant that died is surely a member again: a lease, a registration, two topologies."""
+"""Time within which a crashed participant rejoins: a lease expiry, a registration and two topology changes."""
 
 
 class Injector:
-    """Carries out the faults of one run."""
+    """Applies the faults of one run."""
 
     def __init__(self, cluster: SimulatedCluster) -> None:
         self._cluster = cluster
         self._random = stream(cluster.options.seed, "faults")
         self.fired: dict[str, int] = {}
-        """Kind -> how many faults of it have done something."""
+        """Fault kind -> number of faults that took effect."""
 
     def inject(self, faults: list[Fault]) -> None:
-        """Put them onto the world's queue."""
+        """Schedule each fault at its start time."""
         for fault in faults:
             self._cluster.world.at(fault.at_ns, self._random, self._begin, fault)
 
@@ -77,7 +80,7 @@ class Injector:
         end(cluster, fault)
 
     def count(self, kind: str) -> None:
-        """A fault of this kind did something."""
+        """Record that a fault of this kind took effect."""
         self.fired[kind] = self.fired.get(kind, 0) + 1
         self._cluster.probes.hit(f"fault.{kind}")
 
@@ -94,19 +97,19 @@ def _crash_participant(cluster: SimulatedCluster, fault: Fault, injector: Inject
     return _now_or_at(cluster, fault, injector, lambda _: cluster.crash_participant(fault.who, fault.for_ns))
 
 
-def _now_or_at(cluster: SimulatedCluster, fault: Fault, injector: Injector, do: Callable[[str], bool]) -> bool:
-    """Do it now, or when a process passes the fault's point; returns whether it is done already."""
+def _now_or_at(cluster: SimulatedCluster, fault: Fault, injector: Injector, action: Callable[[str], bool]) -> bool:
+    """Run `action` now, or when a process passes the fault's failpoint. Return whether it has already taken effect."""
 
     def strike(who: str) -> None:
         # After the step that passes the point: only a crash of the process itself may interrupt a step.
         cluster.world.at(cluster.world.now, injector._random, strike_now, who)  # noqa: SLF001 - one module
 
     def strike_now(who: str) -> None:
-        if not cluster.healing and do(who):
+        if not cluster.healing and action(who):
             injector.count(fault.kind)
 
     if not fault.point:
-        return do("")
+        return action("")
     cluster.probes.arm(fault.point, fault.nth, strike)
     return False
 
@@ -156,7 +159,7 @@ def _abort(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
 
 
 def _trigger(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
-    """An operator wants an epoch, and another one in the same instant."""
+    """Request two epochs at the same instant."""
     leader = cluster.log.leader
     if leader is None or not leader.alive:
         return False
@@ -236,7 +239,7 @@ def _unblock(cluster: SimulatedCluster, fault: Fault) -> None:
 
 
 def _partition(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
-    """One participant from all others; both directions, or only its outgoing one (`other` is ``out``)."""
+    """Isolate one participant from its peers: in both directions, or only outgoing if `other` is ``out``."""
     for name in cluster.participants:
         if name != fault.who:
             cluster.network.block(fault.who, name)
@@ -265,27 +268,32 @@ def _end_split_of(cluster: SimulatedCluster, fault: Fault) -> None:
 
 
 def _severed(cluster: SimulatedCluster, fault: Fault) -> list[tuple[str, str]]:
-    """The directions that a partition cuts. They depend on the fault alone, so that its end undoes its begin.
+    """Return the (source, target) links that a partition blocks. The result is the same at the fault's start and end.
 
-    ``partition-ring``: each still reaches its two neighbours. ``partition-bridge``: two halves, and one participant that
-    reaches both. ``partition-halves``: two halves; with `other` ``out`` only one direction between them.
+    * ``partition-ring``: each participant still reaches its two neighbours.
+    * ``partition-bridge``: two halves, and one participant that reaches both.
+    * ``partition-halves``: two halves. If `other` is ``out``, only one direction is blocked.
     """
     order = shuffled(stream(fault.at_ns, "partition"), cluster.participants)
     count = len(order)
-    place = {name: index for index, name in enumerate(order)}
-    found = []
+    position = {name: index for index, name in enumerate(order)}
+    links = []
     for source in order:
         for target in order:
-            one, other = place[source], place[target]
-            apart = (one - other) % count
-            across = (one < count // 2) != (other < count // 2)
+            source_index, target_index = position[source], position[target]
+            distance = (source_index - target_index) % count
+            across = (source_index < count // 2) != (target_index < count // 2)
             if (
-                (fault.kind == "partition-ring" and apart not in {0, 1, count - 1})
-                or (fault.kind == "partition-bridge" and across and count - 1 not in (one, other))
-                or (fault.kind == "partition-halves" and across and (fault.other != "out" or one < other))
+                (fault.kind == "partition-ring" and distance not in {0, 1, count - 1})
+                or (fault.kind == "partition-bridge" and across and count - 1 not in (source_index, target_index))
+                or (
+                    fault.kind == "partition-halves"
+                    and across
+                    and (fault.other != "out" or source_index < target_index)
+                )
             ):
-                found.append((source, target))
-    return found
+                links.append((source, target))
+    return links
 
 
 def _swizzle(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
@@ -295,7 +303,7 @@ def _swizzle(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> boo
     chosen = sample(random, cluster.participants, random.between(1, len(cluster.participants)))
     for name in chosen:
         clog = Fault(kind="swizzle", who=name)
-        # Every block ends. When the world is healed it may have ended already.
+        # Each block schedules its own end, unless the end of the fault phase comes first.
         cluster.world.after(random.below(half), random, _clog, cluster, clog, half + random.below(half), injector)
     return True
 
@@ -331,7 +339,7 @@ def _end_slow(cluster: SimulatedCluster, fault: Fault) -> None:
 
 
 def _rate(attribute: str) -> tuple[_Begin, _End]:
-    """A likelihood of every pipe."""
+    """Return start and end functions for a fault that sets this probability on every pipe."""
 
     def begin(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
         for pipe in cluster.network.pipes():
@@ -400,7 +408,7 @@ def _depose(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool
 
 
 def _split_leader(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
-    """The leader is cut off from the other coordinators but not from the participants, which may then speak to both leaders."""
+    """Isolate the leader from the other coordinators only, so that participants may talk to two leaders."""
     leader = cluster.log.leader
     if leader is None or not leader.alive or len(cluster.log.names) < 3:
         return False
@@ -431,7 +439,7 @@ def _log_rate(attribute: str) -> tuple[_Begin, _End]:
 
 
 def _install(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
-    """A coordinator is away for so long that the others must send it a snapshot."""
+    """Isolate a coordinator so that it needs a snapshot to catch up."""
     cluster.log.wants_snapshot.add(fault.who)
     cluster.log.isolate(fault.who)
     return True
@@ -475,10 +483,10 @@ def _rot(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
 
 
 def _rot_sealed(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
-    """A leader dies right after a seal, and then a part of that epoch is damaged. So nobody can make its manifest again.
+    """Kill the leader right after it seals an epoch, and damage that epoch so that its manifest cannot be rebuilt.
 
-    With `other` ``operator`` an operator aborts the epoch at once. With ``asleep`` the leader does not die: it wakes after a while, and puts
-    the manifest that it had made.
+    If `other` is ``operator``, an operator then aborts the epoch. If it is ``asleep``, the leader is only paused, and
+    tries to store its prepared manifest when it resumes.
     """
     if fault.other == "asleep" and not cluster.options.recovery:  # without recovery this damaged epoch may commit
         return _rot_sealed_asleep(cluster, fault, injector)
@@ -506,7 +514,7 @@ def _rot_sealed_asleep(cluster: SimulatedCluster, fault: Fault, injector: Inject
         if not cluster.healing and key and cluster.store.spoil(key):
             injector.count(fault.kind)
 
-    # Its proposal is on its way. The next leader finds the seal, and damaged parts.
+    # The seal proposal is in flight when the leader pauses, so the next leader finds the seal and the damage.
     point = "seal.before_propose"
     cluster.probes.arm(point, fault.nth, lambda _: cluster.probes.arm("cut.before_assemble", 1, spoil))
     asleep = Fault(kind="pause-coordinator", at_ns=fault.at_ns, for_ns=fault.for_ns, point=point, nth=fault.nth)
@@ -515,11 +523,11 @@ def _rot_sealed_asleep(cluster: SimulatedCluster, fault: Fault, injector: Inject
 
 def _stale_list(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
     """Listings of the store are old or empty."""
-    behind = cluster.store.stale(fault.for_ns if fault.rate else cluster.world.now)
-    looked = check_listing(cluster, behind)
-    if looked:
+    stale_store = cluster.store.stale(fault.for_ns if fault.rate else cluster.world.now)
+    checked = check_listing(cluster, stale_store)
+    if checked:
         cluster.probes.hit("store.stale_list")
-    return bool(looked)
+    return bool(checked)
 
 
 def _power_cut(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
@@ -527,7 +535,7 @@ def _power_cut(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> b
 
 
 def _spoil_newest(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
-    """The newest epoch is damaged, and at the same moment a participant dies. An older epoch is there."""
+    """Damage the newest epoch and crash a participant at the same time, provided that an older epoch is intact."""
     history, spoiled = cluster.oracles.history, cluster.store.spoiled.meant
     keys = [
         manifest_key(Epoch(number))
@@ -547,7 +555,7 @@ def _spoil_newest(cluster: SimulatedCluster, fault: Fault, injector: Injector) -
 
 
 def _twin(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
-    """A participant freezes, another process of its name is started, and then it wakes."""
+    """Freeze a participant, start a replacement with the same name, and later resume the frozen process."""
     frozen = cluster.freeze_with_twin(fault.who)
     if frozen is None:
         return False
@@ -556,7 +564,7 @@ def _twin(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
 
 
 def _queued_orders(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
-    """Orders for sessions that have ended reach the sessions that follow."""
+    """Deliver commands for ended sessions to the sessions that follow them."""
     cluster.late_orders = fault.rate
     return True
 
@@ -581,7 +589,7 @@ def _fork(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
     return forked is not None
 
 
-# --- logs of turns ----------------------------------------------------------------------------------------------------
+# --- turn logs --------------------------------------------------------------------------------------------------------
 
 
 def _crash_together(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
@@ -597,13 +605,13 @@ def _lose_local(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> 
     if not cluster.crash_participant(fault.who, fault.for_ns):
         return False
     cluster.stop_machine(fault.who)  # no process may keep files of the old disk open
-    # If the disk has an effect ledger, only turns may be lost: a step that nobody remembers would be done again.
+    # If the disk holds an effect ledger, only turns may be lost: a step without a record would run again.
     how = fault.rate % 4
     return cluster.disk_of(fault.who).lose(max(how, 2) if cluster.workload.outside_world else how)
 
 
 def _rot_local(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
-    """A participant dies, and its log of turns is damaged."""
+    """Crash a participant and corrupt its turn log."""
     return cluster.crash_participant(fault.who, fault.for_ns) and cluster.disk_of(fault.who).rot()
 
 
@@ -627,11 +635,11 @@ def _restore_all(cluster: SimulatedCluster, fault: Fault, injector: Injector) ->
     return True
 
 
-# --- the operator (worlds in which agents go elsewhere) -----------------------------------------------------------------
+# --- operator actions (runs with `Options.elsewhere`, in which agents can move or be renamed) -------------------------
 
 
 def _wish(kind: str) -> _Begin:
-    """An operator wants something, now or when a process passes a point."""
+    """Return a start function that gives the operator a goal, now or at the fault's failpoint."""
 
     def begin(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
         if not cluster.options.elsewhere:
@@ -647,13 +655,13 @@ def _wish(kind: str) -> _Begin:
 
 
 def _gone(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
-    """Participants leave for good (`who`, or all but two), if others take their agents."""
+    """Permanently remove participants (`who`, or all but two), provided that others take over their agents."""
     if not 0 < cluster.options.takeover_ns < PATIENT_NS:
         return False
     names = [fault.who]
     if not fault.who:
-        here = [name for name in cluster.participants if name not in cluster.absent]
-        names = shuffled(stream(fault.at_ns, "gone"), here)[2:]
+        present = [name for name in cluster.participants if name not in cluster.absent]
+        names = shuffled(stream(fault.at_ns, "gone"), present)[2:]
     away = [name for name in names if cluster.workload.may_go(name) and cluster.goes_away(name, for_good=True)]
     return bool(away)
 
@@ -673,7 +681,7 @@ def _grow(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
 
 
 def _give_up(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
-    """A participant is away for long, an operator gives up its agents, and then it comes back."""
+    """Keep a participant down while an operator abandons its agents. It restarts when the fault ends."""
     if not cluster.options.elsewhere or not cluster.goes_away(fault.who, for_good=False):
         return False
     cluster.operator.wants(Wish(kind="give-up", who=fault.who))
@@ -712,7 +720,7 @@ def _half_open_control(cluster: SimulatedCluster, fault: Fault, injector: Inject
 
 
 def _stuck(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
-    """Now, or for the next process that passes a point, which is about to use the store."""
+    """Make the store hang: now, or for the next process that passes a failpoint just before using it."""
 
     def begin(who: str) -> None:
         if not cluster.healing and cluster.drivers_stuck(who):
@@ -818,13 +826,13 @@ KINDS: Final[dict[str, tuple[_Begin, _End | None]]] = {
     "stranger": (_bad_client, None),
     **FLEET_KINDS,
 }
-"""Kind -> function that begins it and says whether it did anything, and function that ends it after its length."""
+"""Fault kind -> (start function, which returns whether it took effect; end function, called after `for_ns`)."""
 
 STUCK_AT: Final = ("local.frozen", "local.encoded", "reports.applied", "seal.applied")
 """Points after which a driver uses the store."""
 TURNS_ONLY: Final = ("crash-together", "local-fails", "local-lost", "local-rot", "restore")
-"""Kinds of worlds in which turns are logged."""
+"""Fault kinds that need a turn log."""
 DRIVERS_ONLY: Final = ("half-open-control", "stop", "stop-coordinator", "store-stuck", "stranger")
-"""Kinds that aim at the drivers. Where several kinds are on, each of these is on with a chance of one in three."""
+"""Fault kinds that target the drivers. In runs with several kinds, each of these is enabled with probability 1/3."""
 LOSSES_ONLY: Final = ("disk-lost",)
-"""Kinds of worlds in which disks are lost whole."""
+"""Fault kinds that need `Options.losses`, which allows entire disks to be lost."""

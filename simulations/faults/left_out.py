@@ -1,4 +1,4 @@
-"""Draws the worlds of `--workload left-out`. The workload itself asks for the restores that leave input out."""
+"""Generates the runs of `--workload left-out`. The workload itself requests the restores that skip input."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _POINTS: Final = ("restore.halted", "restore.entered", "restore.loaded", "input.
 
 
 def draw_left_out(seed: int) -> Run:
-    """Up to three participants that keep their agents and logs, and that crash before, in and after the restores."""
+    """Generate a run of up to three participants that crash around the restores, but keep their agents and logs."""
     random = stream(seed, "left-out worlds")
     options = Options(
         seed=seed,
@@ -30,8 +30,8 @@ def draw_left_out(seed: int) -> Run:
     )
     faults = []
     for at in sorted(random.between(2 * SECOND, options.faults_ns) for _ in range(random.between(1, 4))):
-        kind, back = random.pick(_KINDS), log_uniform(random, 20 * MS, 400 * MS)
+        kind, restart_ns = random.pick(_KINDS), log_uniform(random, 20 * MS, 400 * MS)
         who = random.pick(names_of(options)) if kind in {"crash", "stop"} else ""
         point = random.pick(_POINTS) if kind == "crash-at" else ""
-        faults.append(Fault(kind=kind, at_ns=at, for_ns=back, who=who, point=point))
+        faults.append(Fault(kind=kind, at_ns=at, for_ns=restart_ns, who=who, point=point))
     return Run(options=options, faults=faults)

@@ -1,6 +1,6 @@
-"""Draws the worlds of `--workload mixed`: small ones, with some of the features of a turn, and often with code that changes.
+"""Generates the runs of `--workload mixed`: small clusters with random turn features, often with a code change.
 
-Each feature is on in only some worlds. So a fault that one feature brings out at once does not hide those of the others.
+Each feature is enabled in only some runs, so that a bug which one feature triggers early does not mask the others.
 """
 
 from __future__ import annotations
@@ -15,33 +15,40 @@ from simulations.world.prng import log_uniform, stream
 from simulations.world.topologies import names_of
 
 _ONE_OF: Final = {"outages": 10, "limits": 10, "task-factory": 10, "reads": 8, "inner": 4}
-"""Features that are on in fewer than half of the worlds."""
+"""Feature -> it is enabled in one in this many runs. The default is one in two."""
 _OF_THE_FLEET: Final = (
-    "crash", "crash-leader", "cut-off", "database-down", "database-unheard", "vanish", "vanish-standing-in",
-)  # fmt: skip
+    "crash",
+    "crash-leader",
+    "cut-off",
+    "database-down",
+    "database-unheard",
+    "vanish",
+    "vanish-standing-in",
+)
 _POINTS: Final = ("effect.claimed", "effect.called", "effect.before_record", "effect.recorded")
 _BEGUN_NS: Final = 1500 * MS
-"""By then all hosts have joined. Nobody takes over agents that have never begun, so their callers would rightly wait for ever."""
+"""Faults start after this time, when all hosts have joined. Agents that never started are not taken over, so their
+callers would legitimately wait forever."""
 
 
 def draw_mixed(seed: int, *, changes: bool = True) -> Run:
-    """A fleet, or two participants with their own disks. Without `changes` the code stays the same, whatever the seed says."""
+    """Generate a database-backed fleet, or two participants with local disks. `changes=False` disables code changes."""
     random = stream(seed, "mixed worlds")
     change = random.pick(("", "", "", "", "version", "version", *CHANGES[:-1]))
     if change == "version" and stream(seed, "mixed deploys").chance(1, 2):
         change = "taken-back"
     change = change if changes else ""
-    # Nothing tells that a `name=` is gone from the code. So after a rollback the manual promises only a warning.
+    # The product cannot detect that a step's `name=` was removed, so after a rollback it guarantees only a warning.
     may_roll_back = change != "step"
     if random.chance(3, 5) and may_roll_back:
         fleet = draw_fleet(seed)
-        options, faults = fleet.options, [each for each in fleet.faults if each.kind in _OF_THE_FLEET]
+        options, faults = fleet.options, [fault for fault in fleet.faults if fault.kind in _OF_THE_FLEET]
         options.spares = min(options.spares, 1)
     else:
         options, faults = draw_same_way(seed, "cancels").options, []
         options.turns |= not may_roll_back
     _make_small(options)
-    options.features = [each for each in FEATURES[:-1] if random.chance(1, _ONE_OF.get(each, 2))]
+    options.features = [feature for feature in FEATURES[:-1] if random.chance(1, _ONE_OF.get(feature, 2))]
     if stream(seed, "mixed background").chance(1, 3):
         options.features.append("background")
     if change in {"kind", "broken"} and "on-demand" not in options.features:
@@ -51,22 +58,22 @@ def draw_mixed(seed: int, *, changes: bool = True) -> Run:
     kinds = ("crash", "crash", "crash", "stop", "deploy", "crash-at", *(("restore",) if may_roll_back else ()))
     restarts = []
     for _ in range(random.between(2, 3) if options.database else random.between(3, 5)):
-        at, back = random.between(_BEGUN_NS, options.faults_ns), log_uniform(random, 20 * MS, 600 * MS)
+        at, restart_ns = random.between(_BEGUN_NS, options.faults_ns), log_uniform(random, 20 * MS, 600 * MS)
         kind, who, point = random.pick(kinds), random.pick(names_of(options)), random.pick(_POINTS)
         who, point = ("", point) if kind == "crash-at" else (who, "")
-        restarts.append(Fault(kind=kind, at_ns=at, for_ns=back, who=who, point=point))
+        restarts.append(Fault(kind=kind, at_ns=at, for_ns=restart_ns, who=who, point=point))
     if change:
         first = min(restarts, key=lambda fault: fault.at_ns)
-        # In a third of these worlds the code changes while the hosts first start, so that a canary runs from the beginning.
+        # In a third of these runs the code changes during startup, so that a canary runs from the beginning.
         options.change, options.change_ns = change, random.pick((first.at_ns, first.at_ns, 150 * MS))
     return Run(options=options, faults=sorted((*faults, *restarts), key=lambda fault: (fault.at_ns, fault.kind)))
 
 
 def _make_small(options: Options) -> None:
-    """Other workloads try the protocol at its edges. Here the time goes to turns."""
-    plain = Options(seed=0)
+    """Reset the protocol limits to their defaults. Other workloads stress those; this one spends its time on turns."""
+    defaults = Options(seed=0)
     for name in (*LIMITS, "max_concurrent", "policy", "by_hand", "refuse", "disk", "collects"):
-        setattr(options, name, getattr(plain, name))
+        setattr(options, name, getattr(defaults, name))
     options.workload, options.coordinators, options.faults_ns = "mixed", 1, 5 * SECOND
     options.deploys = options.leases = True
     options.interval_ns, options.turn_ns = max(options.interval_ns, 1500 * MS), min(options.turn_ns, 100_000)

@@ -1,4 +1,4 @@
-"""Draws the worlds of `--workload one-url`: small fleets whose workers elect their leader in the database."""
+"""Generates the runs of `--workload one-url`: small fleets whose workers elect their leader through the database."""
 
 from __future__ import annotations
 
@@ -14,20 +14,35 @@ from simulations.world.prng import log_uniform, stream
 from simulations.world.topologies import names_of
 
 FAILOVER_EVERY: Final = 16
-"""The last of so many consecutive seeds measures a failover with the default silence timeout."""
+"""Every n-th seed measures a failover with the default silence timeout."""
 _BUSY_ONE_OF: Final = 10
-"""The other worlds only pass a baton around, at a fifth of the cost."""
+"""One in this many two-node runs keeps its fleet workload. The rest use `ring`, at a fifth of the cost."""
 _LONELY_ONE_OF: Final = 100
-"""In these worlds the leader reaches only the database, for long."""
+"""In one in this many runs, the leader can reach only the database for a long time."""
 _NOT_HERE: Final = ("recover", "split-leader", "twin", "pause-coordinator", "crash-leader")
-_AT_THE_LEADER: Final = ("pause", "pause", "database-down", "database-down", "crash", "vanish", "deploy", "cut-off", "block-loop")  # fmt: skip
+_AT_THE_LEADER: Final = (
+    "pause",
+    "pause",
+    "database-down",
+    "database-down",
+    "crash",
+    "vanish",
+    "deploy",
+    "cut-off",
+    "block-loop",
+)
 _POINTS: Final = (
-    "start.applied", "seal.before_propose", "seal.applied", "manifest.before_put", "manifest.after_put", "commit.applied",
-)  # fmt: skip
+    "start.applied",
+    "seal.before_propose",
+    "seal.applied",
+    "manifest.before_put",
+    "manifest.after_put",
+    "commit.applied",
+)
 
 
 def draw_one_url(seed: int) -> Run:
-    """A world of `draw_fleet` with at least one fault that hits whoever leads."""
+    """Generate a run based on `draw_fleet`, with faults that target the current leader."""
     run, random = draw_fleet(seed), stream(seed, "one url")
     options = run.options
     options.one_url = options.brisk = True
@@ -36,7 +51,7 @@ def draw_one_url(seed: int) -> Run:
     if (seed + 1) % FAILOVER_EVERY == 0:
         return draw_failover(options, seed // FAILOVER_EVERY)
     options.tick_ns, options.interval_ns = max(options.tick_ns, 1500 * MS), max(options.interval_ns, 1500 * MS)
-    faults = [each for each in run.faults if each.kind not in _NOT_HERE and random.chance(1, 2)]
+    faults = [fault for fault in run.faults if fault.kind not in _NOT_HERE and random.chance(1, 2)]
     if options.nodes > 2 or not random.chance(1, _BUSY_ONE_OF):
         faults, options.workload, options.faults_ns = [], "ring", 4500 * MS
         options.nodes, options.spares = random.pick((1, 2, 2, 2, 2, 2, 2, 3)), random.below(2)
@@ -48,26 +63,27 @@ def draw_one_url(seed: int) -> Run:
         return Run(options=options, faults=[Fault(kind="cut-off", at_ns=SECOND, for_ns=options.faults_ns, who=LEADER)])
     options.coordinators = options.nodes + options.spares
 
-    def add(kind: str, at_ns: int, **more: int | str) -> None:
-        faults.append(Fault(kind=kind, at_ns=at_ns, for_ns=log_uniform(random, SECOND, 5 * SECOND), **more))  # type: ignore[arg-type]
+    def add(kind: str, at_ns: int, **fields: int | str) -> None:
+        faults.append(Fault(kind=kind, at_ns=at_ns, for_ns=log_uniform(random, SECOND, 5 * SECOND), **fields))  # type: ignore[arg-type]
 
-    def moment() -> int:
+    def random_time() -> int:
         return random.between(300 * MS, options.faults_ns - 2500 * MS)
 
     for _ in range(random.pick((1, 1, 2))):
         if random.chance(1, 4):
-            add(random.pick(("crash-at", "pause-coordinator")), moment(), point=random.pick(_POINTS))
+            add(random.pick(("crash-at", "pause-coordinator")), random_time(), point=random.pick(_POINTS))
         else:
-            add(random.pick(_AT_THE_LEADER), moment(), who=LEADER)
+            add(random.pick(_AT_THE_LEADER), random_time(), who=LEADER)
     if random.chance(1, 4):
-        add("database-unheard", moment(), rate=log_uniform(random, 30, 400))
+        add("database-unheard", random_time(), rate=log_uniform(random, 30, 400))
     if random.chance(1, 6):
-        add("database-down", moment())
+        add("database-down", random_time())
     if random.chance(1, 6):
-        kind, at_ns = random.pick(("vanish", "crash", "deploy")), moment()
+        kind, at_ns = random.pick(("vanish", "crash", "deploy")), random_time()
         for name in names_of(options):
             add(kind, at_ns, who=name)
-    if (early := stream(seed, "one url beginnings")).chance(1, 8 if options.workload == "ring" else 2):
+    early = stream(seed, "one url beginnings")
+    if early.chance(1, 8 if options.workload == "ring" else 2):
         at_ns, for_ns = early.pick((0, 1)) * early.below(2 * SECOND), log_uniform(early, SECOND, 4 * SECOND)
         faults.append(Fault(kind="vanish-beginning", at_ns=at_ns, for_ns=for_ns, nth=early.pick((1, 1, 2))))
     run.faults = sorted(faults, key=lambda fault: (fault.at_ns, fault.kind))

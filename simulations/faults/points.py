@@ -1,4 +1,4 @@
-"""The named points of the protocol at which a fault can strike."""
+"""The named failpoints (`protocol.system.failpoints`) at which the simulator can trigger a fault."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ POINTS: Final = (
     "file.after_rename",
     "journal.after_rewrite",
 )
-"""Points at which a process can be made to crash: all of `protocol.system.failpoints`, in the order of an epoch, then the journal's."""
+"""Failpoints available in every run: those of an epoch in protocol order, then those of the coordinator's journal."""
 
 
 SEALED_POINTS: Final = (
@@ -46,7 +46,7 @@ SEALED_POINTS: Final = (
     "forsake.before_propose",
     "forsake.applied",
 )
-"""Points of a leader that forsakes a sealed epoch, in order. The fault `store-rot-sealed` causes it."""
+"""Failpoints of a leader that abandons a sealed epoch, in order. The `store-rot-sealed` fault leads there."""
 RECOVERY_POINTS: Final = (
     "rollback.before_propose",
     "rollback.applied",
@@ -60,7 +60,7 @@ RECOVERY_POINTS: Final = (
     "restored.after_send",
     "restored.applied",
 )
-"""Points in worlds with recovery, in the order of a rollback."""
+"""Failpoints of a rollback, in order. They need `Options.recovery`."""
 OUTSIDE_POINTS: Final = (
     "log.before_append",
     "log.before_sync",
@@ -76,12 +76,12 @@ OUTSIDE_POINTS: Final = (
     "effect.before_record",
     "effect.recorded",
 )
-"""Points of steps, outputs and logged input. Only the workload `orders` has them."""
+"""Failpoints of steps, outputs and logged input, for workloads with external effects such as `orders`."""
 TURN_POINTS: Final = (
     "turns.before_replay",
     "turns.base_written",
     "log.before_truncate",
 )
-"""Points of logs of turns."""
+"""Failpoints of the turn log."""
 NOT_IN_WORLDS: Final = ("sink.", "retire.", "collector.")
-"""Beginnings of the points that no simulated participant passes: sinks of the product."""
+"""Prefixes of the failpoints that the simulator does not target, such as those in the production sinks."""

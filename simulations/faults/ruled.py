@@ -1,4 +1,4 @@
-"""Draws the worlds of the workload `rules`: those of `orders` in which outputs wait for epochs."""
+"""Generates the runs of the `rules` workload: `orders` runs without a turn log, so that outputs wait for epochs."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ if TYPE_CHECKING:
 
 
 def draw_ruled(seed: int) -> Run:
-    """A fork has no outputs, so there is none."""
+    """Generate a run. Forks are excluded, because they deliver no outputs."""
     random = stream(seed, "rules")
     run = draw_run(seed, recovery=True, workload="orders", turns=False, deploys=bool(random.chance(1, 3)))
     run.options.workload, run.options.collects = "rules", bool(random.chance(1, 2))
-    run.faults = [each for each in run.faults if each.kind != "fork"]
+    run.faults = [fault for fault in run.faults if fault.kind != "fork"]
     return run

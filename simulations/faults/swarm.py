@@ -1,11 +1,13 @@
-"""Draws options and faults from a seed: swarm testing.
+"""Swarm testing: generates a run's options and faults from its seed.
 
-5 % of the seeds have no fault, and 15 % have exactly one kind. In all others each kind is on with a chance of one in two, three, six or
-twelve. There a process also dies at a point of the protocol that follows from the seed's number (`forced`), so that some hundred seeds in a
-row have a crash at each point. Intensities are log-uniform. Limits of the product have extreme values in some runs. Each kind has its own
-random stream, so without one kind the others are drawn as before.
+5% of the seeds have no faults, and 15% have exactly one kind. In the rest, each kind is enabled with a probability of
+1/2, 1/3, 1/6 or 1/12. Those runs also crash a process at a failpoint chosen by the seed number (`forced`), so that a
+few hundred consecutive seeds cover every failpoint. Intensities are log-uniform, and some runs set the product's limits
+to extreme values. Each kind has its own random stream, so removing one kind leaves the others unchanged.
 
-Sources: Groce et al., Swarm Testing, ISSTA 2012; FoundationDB (knobs at their edges).
+`Options.elsewhere` means that agents can move to other participants or be renamed. `Options.turns` enables turn logs.
+
+Sources: Groce et al., Swarm Testing, ISSTA 2012; FoundationDB (randomized knobs).
 """
 
 from __future__ import annotations
@@ -31,9 +33,9 @@ if TYPE_CHECKING:
 
 PER_KIND_MAX: Final = 12
 STEP_NS_MAX: Final = 20 * US
-"""Longest `Options.turn_ns` with tiny pieces or segments. Each is a step of encoding, and a step takes as long as a turn."""
+"""Maximum `Options.turn_ns` with tiny pieces or segments, because encoding each one takes as long as a turn."""
 SHORT_NS: Final = 8 * SECOND
-"""Length of the phase with faults in small worlds, at most."""
+"""Maximum length of the fault phase in small runs."""
 HEAVY: Final = (
     "crash-together",
     "disk-lost",
@@ -63,10 +65,10 @@ HEAVY: Final = (
     "give-up",
     "rename",
 )
-"""Kinds after which little works for seconds. A run has only a few of them, because a cluster that is always down tests nothing."""
+"""Fault kinds that disrupt the cluster for seconds. A run has few, because a cluster that is down tests nothing."""
 HEAVY_MAX: Final = 3
 UNASKED_NS: Final = 10 * SECOND
-"""A phase with faults of this length is long enough for a leader to forsake a sealed epoch by itself."""
+"""A fault phase this long lets a leader abandon a sealed epoch without an operator's request."""
 LIKELIHOODS: Final = (
     "disk-fsync",
     "duplicate",
@@ -90,38 +92,38 @@ BROKER_ONLY: Final = ("duplicate", "reorder", "lose")
 STREAM_ONLY: Final = ("half-open",)
 GROUP_ONLY: Final = ("depose", "split-leader", "log-install", "log-stale")
 FOUR_ONLY: Final = ("partition-ring",)
-"""In a ring of three everybody is a neighbour."""
+"""Fault kinds that need four participants: in a ring of three, all are neighbours."""
 DISK_ONLY: Final = ("disk-fsync", "disk-died", "power-cut")
 RECOVERABLE: Final = ("bank", "bank", "ring", "pipeline")
-"""Workloads without a world outside, which a rollback would not take back."""
+"""Workloads without external effects, which a rollback could not revert."""
 OUTSIDE_ONE_OF: Final = 8
-"""One of so many worlds with recovery has an outside world. These take several times as long."""
+"""One in this many runs with recovery has external services. Those take several times longer."""
 TURNS_ONE_OF: Final = 8
-"""One of so many worlds with recovery logs turns."""
+"""One in this many runs with recovery has turn logs."""
 RECOVERING_ONLY: Final = ("epoch-spoilt", "queued-orders", "twin")
-"""Kinds that only worlds with recovery have."""
+"""Fault kinds that need recovery."""
 SPOILING: Final = (
     "store-rot",
     "store-rot-manifest",
     "store-rot-read",
     "store-rot-upload",
 )
-"""Kinds after which there may be no epoch to go back to."""
+"""Fault kinds that may leave no intact epoch to restore."""
 CALLS_ONE_OF: Final = 30
 CUSTOMERS_ONE_OF: Final = 40
 FAILING_ONE_OF: Final = 30
-"""One of so many worlds has handlers that fail."""
+"""One in this many runs has failing handlers."""
 DEPLOYS_ONE_OF: Final = 20
-"""One of so many worlds has deploys."""
+"""One in this many runs has deploys."""
 FORK_ONE_OF: Final = 8
-"""One of so many worlds with recovery has a fork, if agents do not go elsewhere there."""
+"""One in this many runs with recovery has a fork, unless agents can move or turns are logged."""
 LOSSES_ONE_OF: Final = 4
 NAMESAKE_ONE_OF: Final = 6
-"""One in so many worlds with an outside world, if agents do not go elsewhere there and turns are not logged."""
+"""One in this many `orders` runs sets `Options.namesake`, unless agents can move or turns are logged."""
 ELSEWHERE_WORKLOADS: Final = ("bank", "ring", "pipeline", "orders", "failing", "calls", "customers", "guests")
-"""Workloads whose agents other participants can take."""
+"""Workloads whose agents can be taken over by other participants."""
 ELSEWHERE_ONE_OF: Final = 3
-"""In one of so many worlds with recovery agents go elsewhere."""
+"""In one in this many runs with recovery, agents can move."""
 _CLOCK_NS_MAX: Final = 3600 * SECOND
 _ABORT_AT: Final = (
     "",
@@ -135,11 +137,11 @@ _ABORT_AT: Final = (
     "seal.applied",
     "manifest.after_put",
 )
-"""Points of the leader at which an operator aborts; "": at any moment."""
+"""Leader failpoints at which an operator aborts an epoch; "" means at a random time."""
 
 
 def draw_options(seed: int, workload: str | None = None) -> Options:
-    """Draw a world, with this workload in place of the drawn one."""
+    """Generate the options of a run. `workload` overrides the random choice."""
     random = stream(seed, "options")
     options = Options(
         seed=seed,
@@ -170,7 +172,12 @@ def draw_options(seed: int, workload: str | None = None) -> Options:
     if random.chance(1, 12):
         options.recording_bytes_max = random.pick((64, 1024))
     markers = stream(seed, "markers")
-    options.markers = "in-use" if markers.chance(3, 4) else "mixed" if markers.chance(2, 3) else "all"
+    if markers.chance(3, 4):
+        options.markers = "in-use"
+    elif markers.chance(2, 3):
+        options.markers = "mixed"
+    else:
+        options.markers = "all"
     _draw_limits(options, stream(seed, "knobs"))
     _draw_size(options, stream(seed, "size"))
     # A slow request takes up to 30 times as long. With a shorter deadline, ten epochs in a row may abort by chance.
@@ -182,12 +189,12 @@ def draw_options(seed: int, workload: str | None = None) -> Options:
 
 
 def for_recovery(options: Options, *, elsewhere: bool | None = None, outside: bool = False) -> None:
-    """Change a world to one with recovery.
+    """Enable recovery in a run.
 
     Args:
-        options: Of the world.
-        elsewhere: Whether agents go elsewhere; None: the seed says.
-        outside: Half of such worlds get the workload `orders`, which has a world outside.
+        options: The options to modify.
+        elsewhere: Whether agents can move. None lets the seed decide.
+        outside: If true, half of the runs use the `orders` workload, which has external services.
     """
     options.recovery = True
     options.by_hand = bool(stream(options.seed, "by hand").chance(1, 6))
@@ -201,22 +208,22 @@ def for_recovery(options: Options, *, elsewhere: bool | None = None, outside: bo
         fit_workload(options)
     _draw_elsewhere(options, stream(options.seed, "elsewhere"), elsewhere)
     if random.chance(3, 4):
-        # So most faults have an epoch before them, with much in flight.
+        # This way most faults are preceded by an epoch with many messages in flight.
         options.interval_ns = min(options.interval_ns, SECOND)
         options.tick_ns = min(options.tick_ns, 300 * MS)
         options.burst = max(options.burst, 3)
 
 
 def for_turns(options: Options) -> None:
-    """Change a world to one in which participants that crash continue from their logs of turns."""
+    """Enable turn logs, from which crashed participants resume."""
     options.turns, options.by_hand, options.settled = True, False, False
-    # Each turn of the loop takes a write to the disk, so there must not be too much to do.
+    # Every loop iteration writes to disk, so keep the load low.
     options.nodes, options.burst = min(options.nodes, 4), min(options.burst, 3)
     options.tick_ns, options.store_ns = max(options.tick_ns, 200 * MS), min(options.store_ns, 20 * MS)
 
 
 def _draw_elsewhere(options: Options, random: Prng, wanted: bool | None) -> None:  # noqa: FBT001 - private
-    """Draw whether agents go elsewhere and get other names, and whether a rollback may go further back by itself."""
+    """Decide whether agents can move or be renamed, and whether a rollback may fall back to an older epoch."""
     options.refuse = bool(random.chance(1, 8))
     drawn = bool(random.chance(1, ELSEWHERE_ONE_OF))
     if options.workload not in ELSEWHERE_WORKLOADS or not (drawn if wanted is None else wanted):
@@ -234,7 +241,7 @@ def _draw_elsewhere(options: Options, random: Prng, wanted: bool | None) -> None
 
 
 def fit_workload(options: Options) -> None:
-    """Change a world so that its workload can do its job."""
+    """Adjust the options so that their workload can make progress."""
     random = stream(options.seed, f"fit:{options.workload}")
     if options.workload == "growth":
         # Several chunks and packs for each part, but not so many that an epoch misses its deadline.
@@ -244,7 +251,7 @@ def fit_workload(options: Options) -> None:
         options.interval_ns = max(options.interval_ns, 400 * MS)
         options.deadline_ns = max(options.deadline_ns, 4 * SECOND)
         if random.chance(1, 3):
-            # Little changes between many epochs, so that overlays are merged before the field is written anew.
+            # Many epochs with few changes, so that overlays are merged before the field is rewritten.
             options.burst, options.tick_ns, options.interval_ns = 1, 700 * MS, 400 * MS
             options.faults_ns = max(options.faults_ns, 14 * SECOND)
     elif options.workload == "orders":
@@ -263,13 +270,13 @@ def fit_workload(options: Options) -> None:
     elif options.workload == "hot-spot":
         options.topology = random.pick(("star", "star", options.topology))
     if options.workload in {"orders", "customers", "guests"} and options.piece_bytes < 64:
-        # Their states and sleeper files grow to thousands of pieces. With a pack for each, no epoch would meet its deadline.
+        # Their state grows to thousands of pieces. With one pack per piece, no epoch would meet its deadline.
         options.pack_bytes = max(options.pack_bytes, 200)
 
 
 def _draw_limits(options: Options, random: Prng) -> None:
     """Set some sizes and times of the product to extreme values."""
-    often = random.pick((0, 0, 1, 3))  # of six: in half of the worlds everything is as in production
+    often = random.pick((0, 0, 1, 3))  # probability in sixths; half of the runs keep the production values
     if random.chance(often, 6):
         options.frame_bytes = random.pick((1, 1, 64, 700))
     if random.chance(often, 6):
@@ -287,7 +294,7 @@ def _draw_limits(options: Options, random: Prng) -> None:
         options.turn_ns = min(options.turn_ns, STEP_NS_MAX)
     if random.chance(often, 6):
         options.pack_bytes = random.pick((1, 200, 2000))
-        # A part may have hundreds of packs, and the writer has only a few of them on their way at a time.
+        # A local snapshot may have hundreds of packs, and the writer uploads only a few at a time.
         options.store_ns = min(options.store_ns, 3 * MS)
         options.deadline_ns = max(options.deadline_ns, 4 * SECOND)
     if random.chance(often, 6) and options.latency_ns + options.jitter_ns < 10 * MS and options.burst <= 3:
@@ -296,7 +303,7 @@ def _draw_limits(options: Options, random: Prng) -> None:
 
 
 def _draw_size(options: Options, random: Prng) -> None:
-    """Make half of the worlds small, with a short phase of many faults. Most bugs need no more."""
+    """Make half of the runs small, with a short, dense fault phase. That is enough to find most bugs."""
     if random.chance(1, 2):
         options.nodes = min(options.nodes, random.pick((2, 3, 3)))
         options.coordinators = min(options.coordinators, 3)
@@ -304,84 +311,84 @@ def _draw_size(options: Options, random: Prng) -> None:
 
 
 def draw_faults(options: Options, kinds: Sequence[str] | None = None, *, force: bool = True) -> list[Fault]:
-    """Faults for this world.
+    """Generate the fault schedule of a run.
 
     Args:
-        options: Of the run; their seed draws.
-        kinds: Exactly these kinds; None: drawn as described above.
-        force: Add the crash at the point of the seed's number, if several kinds are on.
+        options: The run's options, including its seed.
+        kinds: The fault kinds to use. None chooses them as the module docstring describes.
+        force: Whether to add the seed's forced crash in runs with several kinds.
     """
     chooser = stream(options.seed, "swarm")
-    draw = chooser.below(100)
+    percentile = chooser.below(100)
     special = (*DRIVERS_ONLY, *ELSEWHERE_ONLY, *TURNS_ONLY, *LOSSES_ONLY, "ask", "block-loop", "fork")
-    every = [kind for kind in sorted(KINDS) if kind not in special and _exists(kind, options)]
+    available = [kind for kind in sorted(KINDS) if kind not in special and _exists(kind, options)]
     if kinds is not None:
-        on = list(kinds)
-    elif draw < 5:
-        on = []
-    elif draw < 20:
-        on = [chooser.pick(every)]
+        enabled = list(kinds)
+    elif percentile < 5:
+        enabled = []
+    elif percentile < 20:
+        enabled = [chooser.pick(available)]
     else:
         density = chooser.pick((2, 3, 6, 12))
-        on = [kind for kind in every if chooser.chance(1, density)]
-        on += [kind for kind in DRIVERS_ONLY if chooser.chance(1, 3)]
+        enabled = [kind for kind in available if chooser.chance(1, density)]
+        enabled += [kind for kind in DRIVERS_ONLY if chooser.chance(1, 3)]
     points = points_of(options)
-    found: list[Fault] = (
-        forced(options, points[options.seed % len(points)]) if force and kinds is None and draw >= 20 else []
+    faults: list[Fault] = (
+        forced(options, points[options.seed % len(points)]) if force and kinds is None and percentile >= 20 else []
     )
-    if options.recovery and kinds is None and draw >= 20:
+    if options.recovery and kinds is None and percentile >= 20:
         random = stream(options.seed, "deaths")
         at = random.between(options.faults_ns // 3, options.faults_ns)
-        found.append(
+        faults.append(
             Fault(
                 kind="crash", at_ns=at, for_ns=log_uniform(random, 20 * MS, SECOND), who=random.pick(names_of(options))
             )
         )
         if random.chance(1, 2):
-            found.append(Fault(kind="queued-orders", at_ns=SECOND // 2, for_ns=options.faults_ns, rate=1000))
-    if options.turns and kinds is None and draw >= 5:
+            faults.append(Fault(kind="queued-orders", at_ns=SECOND // 2, for_ns=options.faults_ns, rate=1000))
+    if options.turns and kinds is None and percentile >= 5:
         random = stream(options.seed, "turns")
-        on += [kind for kind in TURNS_ONLY if random.chance(1, 3)]
+        enabled += [kind for kind in TURNS_ONLY if random.chance(1, 3)]
         for _ in range(random.between(1, 4)):
-            at, back = random.between(SECOND, options.faults_ns), log_uniform(random, 20 * MS, 2 * SECOND)
-            found.append(Fault(kind="crash", at_ns=at, for_ns=back, who=random.pick(names_of(options))))
+            at, restart_ns = random.between(SECOND, options.faults_ns), log_uniform(random, 20 * MS, 2 * SECOND)
+            faults.append(Fault(kind="crash", at_ns=at, for_ns=restart_ns, who=random.pick(names_of(options))))
             point = random.pick((*OUTSIDE_POINTS[:5], *TURN_POINTS))
             nth = 1 if point == "turns.before_replay" else log_uniform(random, 1, 60)
-            found.append(Fault(kind="crash-at", at_ns=SECOND // 2, for_ns=back, point=point, nth=nth))
+            faults.append(Fault(kind="crash-at", at_ns=SECOND // 2, for_ns=restart_ns, point=point, nth=nth))
     if options.recovery and not (options.elsewhere or options.turns) and kinds is None:
         random = stream(options.seed, "fork")
         # A fork does no steps, so the jobs of `failing` would never end there.
         if options.workload != "failing" and random.chance(1, 2 if options.workload == "orders" else FORK_ONE_OF):
-            found.append(Fault(kind="fork", at_ns=random.between(options.faults_ns // 2, options.faults_ns - 1)))
+            faults.append(Fault(kind="fork", at_ns=random.between(options.faults_ns // 2, options.faults_ns - 1)))
     if options.losses and kinds is None:
-        on += LOSSES_ONLY
-    if options.elsewhere and kinds is None and draw >= 20:
-        on += _operators_kinds(options)
-    for kind in on:
+        enabled += LOSSES_ONLY
+    if options.elsewhere and kinds is None and percentile >= 20:
+        enabled += _operators_kinds(options)
+    for kind in enabled:
         if not _exists(kind, options):
             continue
         random = stream(options.seed, f"faults:{kind}")
-        found += [
+        faults += [
             _draw(kind, options, random)
             for _ in range(log_uniform(random, 1, HEAVY_MAX if kind in HEAVY else PER_KIND_MAX))
         ]
-    return sorted(found, key=lambda fault: (fault.at_ns, fault.kind))
+    return sorted(faults, key=lambda fault: (fault.at_ns, fault.kind))
 
 
 def _operators_kinds(options: Options) -> list[str]:
-    """Draw what the operator does: at least one thing."""
+    """Choose at least one kind of operator action."""
     random = stream(options.seed, "operator's kinds")
-    every = [kind for kind in ELSEWHERE_ONLY if _exists(kind, options)]
+    available = [kind for kind in ELSEWHERE_ONLY if _exists(kind, options)]
     if options.takeover_ns:
-        every.remove("give-up")  # agents that others take are not given up
+        available.remove("give-up")  # agents that are taken over are not abandoned
     if options.workload == "orders":
-        every.remove("swap")  # nobody could tell which agent a customer means meanwhile
-    chosen = random.pick(every)
-    return [kind for kind in every if kind == chosen or random.chance(1, 3)]
+        available.remove("swap")  # it would be ambiguous which agent a customer's order is for
+    chosen = random.pick(available)
+    return [kind for kind in available if kind == chosen or random.chance(1, 3)]
 
 
 def points_of(options: Options) -> tuple[str, ...]:
-    """Points at which processes of this world can be made to crash."""
+    """Return the failpoints at which this run can crash a process. Repeated ones are chosen more often."""
     if not options.recovery:
         return (*POINTS, *SEALED_POINTS)
     if options.turns:
@@ -392,7 +399,7 @@ def points_of(options: Options) -> tuple[str, ...]:
 
 
 def _exists(kind: str, options: Options) -> bool:
-    """Whether a fault of this kind can do anything in this world."""
+    """Whether this fault kind applies to a run with these options."""
     return not (
         (options.recovery and kind in SPOILING)
         or (not options.recovery and kind in RECOVERING_ONLY)
@@ -413,9 +420,9 @@ def _exists(kind: str, options: Options) -> bool:
 
 
 def forced(options: Options, point: str) -> list[Fault]:
-    """A crash at this point of the protocol, early in the run, so that the point is surely passed.
+    """Return a crash at this failpoint, armed early in the run, and the faults needed to reach the failpoint.
 
-    Points ``abort.*`` are passed only if an epoch aborts, so an operator aborts one. For points of a forsaken epoch, one is damaged.
+    ``abort.*`` failpoints need an operator to abort an epoch. Those in `SEALED_POINTS` need a damaged sealed epoch.
     """
     random = stream(options.seed, "forced")
     at = random.between(SECOND // 4, max(SECOND // 2, options.faults_ns // 6))
@@ -443,15 +450,16 @@ def draw_run(
     elsewhere: bool | None = None,
     deploys: bool | None = None,
 ) -> Run:
-    """A world with its faults.
+    """Generate a run: its options and faults. The seed decides each argument that is None.
 
     Args:
-        seed: Draws all of it.
-        workload: In place of the one that the seed draws.
-        turns: Whether turns are logged, which needs recovery; None: the seed says, if nothing else is asked for.
-        recovery: Whether lost participants come back with rollbacks; None: the seed says. Some of these worlds have an outside world.
-        elsewhere: Whether agents go elsewhere, in a world with recovery; None: the seed says.
-        deploys: Whether participants leave in order and come back, which needs recovery; None: the seed says, if nothing else is asked for.
+        seed: Determines all random choices.
+        workload: The workload's name.
+        turns: Whether turns are logged. Implies recovery. Chosen randomly only if nothing else is specified.
+        recovery: Whether lost participants are recovered by rollbacks. Some such runs have external services.
+        elsewhere: Whether agents can move or be renamed, in a run with recovery.
+        deploys: Whether participants restart gracefully. Implies recovery. Chosen randomly only if nothing else is
+            specified.
     """
     policy: Literal["periodic", "event", "adaptive"] = "periodic"
     collects = bucket = False
@@ -495,7 +503,7 @@ def draw_run(
     if options.workload == "orders" and not (options.elsewhere or options.turns):
         options.losses = bool(stream(seed, "losses").chance(1, LOSSES_ONE_OF))
         options.namesake = bool(stream(seed, "namesake").chance(1, NAMESAKE_ONE_OF))
-    slow_down(options)  # options that were drawn since may need it
+    slow_down(options)  # the options changed above may have reduced the capacity
     run = Run(options=options, faults=draw_faults(options))
     if deploys:
         options.deploys, options.namesake = True, False
@@ -618,7 +626,7 @@ def _draw(kind: str, options: Options, random: Prng) -> Fault:
 
 
 def draw_rota(seed: int) -> Run:
-    """A world of `guests`, in which agents fall asleep and processes are replaced, with the workload `rota`."""
-    what = draw_run(seed, workload="guests")
-    what.options.workload = "rota"
-    return what
+    """Generate a `rota` run with the options of `guests`, in which agents sleep and processes are replaced."""
+    run = draw_run(seed, workload="guests")
+    run.options.workload = "rota"
+    return run

@@ -1,4 +1,4 @@
-"""Draws the worlds of `--workload undo`. They are short and plain, but for their crashes, so that many orders meet one."""
+"""Generates the runs of `--workload undo`. They are short and simple, so that many undo requests overlap a crash."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from simulations.world.prng import log_uniform, stream
 
 
 def draw_undo(seed: int) -> Run:
-    """Two participants. One world in sixteen has all faults of `cancels`, in which no input is lost."""
+    """Generate a run with two participants. One in sixteen has the full faults of `cancels`, which lose no input."""
     random = stream(seed, "undo")
     if random.chance(1, 16):
         run = draw_same_way(seed, "cancels")

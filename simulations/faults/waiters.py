@@ -1,4 +1,4 @@
-"""Draws the worlds of `--workload waiters`: those of `mixed`, with frequent epochs and with faults that find turns asleep."""
+"""Generates the runs of `--workload waiters`: `mixed` runs with frequent epochs, and faults that hit sleeping turns."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 def draw_waiters(seed: int) -> Run:
-    """Hosts with their logs in a database or on their disks, which crash, vanish, are replaced and go back."""
+    """Generate a run whose hosts crash, vanish, are replaced and roll back. Logs are in a database or on local disk."""
     run, random = draw_mixed(seed, changes=False), stream(seed, "waiters")
     if not run.options.database and random.chance(1, 2):
         run.options.nodes = 1

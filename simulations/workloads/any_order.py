@@ -1,6 +1,7 @@
 """Workload `any-order`: like `cancels`, but each job starts with a node whose model requests change on replay.
 
-Each request must get its own answer, and nobody may be paid twice (`participant.agents.steps.inputs`).
+A *node* is a repeatable step that contains other steps. This one asks a model about several people and pays them. Each
+request must get its own answer, and nobody may be paid twice (`participant.agents.steps.inputs`).
 """
 
 from __future__ import annotations
@@ -60,14 +61,14 @@ class _Request:
 
 
 class AnyOrder(Cancels):
-    """The workload."""
+    """The `cancels` workload, plus the node and an operator who settles diverged requests."""
 
     def connected(self, cluster: SimulatedCluster) -> None:
         super().connected(cluster)
         self._answers: dict[tuple[str, str], str] = {}
-        """By job and person: the token of the answer that a node has seen."""
+        """(job, person) -> the step id of the answer that the node has received."""
         self._accepted: set[str] = set()
-        """Tokens of the records that the operator has given to reworded requests."""
+        """Ids of the recorded steps that the operator has accepted for reworded requests."""
         self._changed: set[bytes] = set()
         """Ids of the messages whose node has reworded a request or skipped a person."""
         self._paying: set[bytes] = set()
@@ -94,8 +95,9 @@ class AnyOrder(Cancels):
                 await life.settle(turn.token, TakeRecorded() if recorded == wanted else DidNotHappen())
 
     async def book_and_wait(self, ctx: Context, work: Work, run: JobRun) -> None:
-        way, job, expect = _WAYS[ctx.message_id[2] % len(_WAYS)], work.name, self.judged.expect
-        # A power cut may lose an end until the next step begins. With another id, the second request has another token.
+        variant, job, expect = _WAYS[ctx.message_id[2] % len(_WAYS)], work.name, self.judged.expect
+        # A power cut may lose a step's outcome until the next step starts. With a new random id in its prompt, the
+        # repeated request then has a different step id.
         unsynced: dict[tuple[str, str], str] = {}
 
         message_id = bytes(ctx.message_id)
@@ -104,48 +106,48 @@ class AnyOrder(Cancels):
             self._paying.add(message_id)
             await current().step(self.tool, f"pay {who}", job, idempotent=True)
 
-        async def one(who: str, *, reworded: bool = False) -> None:
-            prompt = f"{who} {self._random.between(0, 10**9)}" if way in {"ids", "reworded"} else who
-            prompt = "pay" if way in {"objects", "system"} else prompt
-            if way == "reworded" or reworded:
+        async def ask_and_pay(who: str, *, reworded: bool = False) -> None:
+            prompt = f"{who} {self._random.between(0, 10**9)}" if variant in {"ids", "reworded"} else who
+            prompt = "pay" if variant in {"objects", "system"} else prompt
+            if variant == "reworded" or reworded:
                 prompt = f"{prompt}, {_REWORDED}"
                 self._changed.add(message_id)
-            whole = {"objects": who, "system": who, "tokens": f"{who} {self._random.between(0, 10**9)}"}.get(way)
-            options: dict[str, Any] = {"intent": whole, "diverged": "replay"} if whole else {}
+            intent = {"objects": who, "system": who, "tokens": f"{who} {self._random.between(0, 10**9)}"}.get(variant)
+            options: dict[str, Any] = {"intent": intent, "diverged": "replay"} if intent else {}
             request = _Request(
-                who if way == "ids" else prompt, who, self._seconds(300), lambda: self._answers.update(unsynced)
+                who if variant == "ids" else prompt, who, self._seconds(300), lambda: self._answers.update(unsynced)
             )
-            if way == "system":
+            if variant == "system":
                 request.__cleancut_settings__ = who.encode()
             about, token, asked = await current().step(request.ask, prompt, name="model", repeatable=True, **options)
-            expect(about == who, f"{job} ({way}) asks about {who}, and gets the answer about {about}")
-            is_allowed = way == "ids" or asked == prompt or token in self._accepted
+            expect(about == who, f"{job} ({variant}) asks about {who}, and gets the answer about {about}")
+            is_allowed = variant == "ids" or asked == prompt or token in self._accepted
             expect(is_allowed, f"{job} gets the answer to another prompt, and no operator has agreed")
             first = self._answers.get((job, who), token)
-            (unsynced if way == "ids" else self._answers)[job, who] = first
-            expect(first == token or way in {"reworded", "tokens"}, f"{job} ({way}) asks about {who} twice")
-            if way not in {"shuffled", "ids"}:
+            (unsynced if variant == "ids" else self._answers)[job, who] = first
+            expect(first == token or variant in {"reworded", "tokens"}, f"{job} ({variant}) asks about {who} twice")
+            if variant not in {"shuffled", "ids"}:
                 clerk = Part(lambda: pay(who))
                 with current().lane(token):
                     await current().step(clerk.run, token, name="clerk", repeatable=True)
 
         async def node() -> None:
-            people, together = [*_PEOPLE], way in {"together", "objects", "tokens"}
+            people, together = [*_PEOPLE], variant in {"together", "objects", "tokens"}
             if together and (job, "ann") in self._answers:
                 people.append("eve")  # she has no record, and may come first
-            if together or way == "shuffled":
+            if together or variant == "shuffled":
                 people.sort(key=lambda _: self._random.between(0, 10**9))
-            skips_paid = way in {"unpaid", "system"}
+            skips_paid = variant in {"unpaid", "system"}
             skipped = []
             while skips_paid and people[1:] and (job, people[1]) in self._answers:
                 skipped.append(people.pop(0))
                 self._changed.add(message_id)
             if together:
-                await asyncio.gather(*map(one, people))
+                await asyncio.gather(*map(ask_and_pay, people))
             for who in () if together else people:
-                await one(who)
-            for who in skipped if way == "unpaid" else ():
-                await one(who, reworded=True)
+                await ask_and_pay(who)
+            for who in skipped if variant == "unpaid" else ():
+                await ask_and_pay(who, reworded=True)
 
         await ctx.step(Part(node).run, job, name="node", repeatable=True, timeout=None)
         await super().book_and_wait(ctx, work, run)

@@ -1,4 +1,4 @@
-"""Base for workloads whose handlers await."""
+"""Base classes for workloads whose handlers await."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _encode = msgspec.msgpack.encode
 
 
 class PlainForms(AwaitingForms):
-    """Cheap forms for agents with plain states, in which nothing must be sorted first. Each turn makes one."""
+    """A cheap state encoding for the oracles, computed on every turn. It suits plain fields that need no sorting."""
 
     def stored(self, fields: dict[str, Any]) -> bytes:
         return StateForms.stored(self, fields)
@@ -37,7 +37,7 @@ class AwaitedWorkload(Workload):
 
 
 class WorkloadWithoutTotal(AwaitedWorkload):
-    """It conserves no sum, as where dead letters may be dropped. Its judge follows each message instead."""
+    """A workload with no conserved total, e.g. because it drops dead letters. Its oracle tracks each message."""
 
     def brings(self, agent: str) -> int:
         return 0

@@ -19,9 +19,9 @@ if TYPE_CHECKING:
 START: int = 1000
 ACCOUNTS: int = 2
 PASSED_ON: int = 4
-"""One transfer in so many is passed on to the next account at once."""
+"""One in this many received transfers immediately triggers another."""
 _ROUNDS: int = 12
-"""Rounds of the estimate in `Bank.says`. After so many almost no transfer is still passed on."""
+"""Iterations of the traffic estimate in `Bank.says`; enough for it to converge."""
 _MASK = (1 << 64) - 1
 
 
@@ -79,7 +79,7 @@ class Account(Agent, kind="account"):
 
     @handler
     def on_transfer(self, ctx: Context, transfer: Transfer) -> None:
-        """Take a transfer, or pass it on."""
+        """Credit a transfer, and sometimes send another."""
         self.balance += transfer.amount
         if self._switch.on and self._draw(PASSED_ON) == 0:
             self._pay(ctx)
@@ -95,7 +95,7 @@ class Bank(Workload):
 
     @classmethod
     def says(cls, options: Options, targets: Mapping[str, tuple[str, ...]]) -> float:
-        """Each account sends its own transfers and passes on one in `PASSED_ON`, evenly to all partners."""
+        """Estimate the peak traffic: accounts spread their own and their forwarded transfers evenly over partners."""
         partners = {name: ACCOUNTS * (1 + len(others)) - 1 for name, others in targets.items()}
         spent = dict.fromkeys(targets, float(ACCOUNTS * options.burst))
         for _ in range(_ROUNDS):
@@ -129,7 +129,7 @@ class Bank(Workload):
         )
 
     def brings(self, agent: str) -> int:
-        """The same for every account."""
+        """Return the starting balance of an account."""
         return START
 
     def share(self, participant: str) -> int:

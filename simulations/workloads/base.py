@@ -1,4 +1,8 @@
-"""The base class of workloads."""
+"""The base class of workloads. A workload supplies a simulated cluster's agents, its users and its own checks.
+
+The simulator calls these hooks during a run: first while it injects faults, then after all faults have ended. A `life`
+argument is one process instance of a participant. Codes such as I5 name invariants in `docs/design/invariants.md`.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +37,7 @@ _decode = msgspec.msgpack.Decoder(Envelope).decode
 
 
 class Switch:
-    """Says whether agents still begin new work. All agents of a run share it; it is part of no state."""
+    """A flag that tells all agents of a run whether to start new work. It is not part of any snapshot."""
 
     __slots__ = ("on",)
 
@@ -42,26 +46,26 @@ class Switch:
 
 
 class Workload(ABC):
-    """A workload: agents, and a total that they conserve (I5)."""
+    """A set of agents, with a total (such as money) that must be conserved across states and messages (I5)."""
 
     messages: ClassVar[tuple[type, ...]] = ()
     """All its message types."""
     forms: StateForms = StateForms()
-    """Forms in which the ghost log records states."""
+    """Encodes agent state, so that oracles can compare the ground truth with stored epochs."""
     in_flight_bytes_max: int = IN_FLIGHT_BYTES_MAX
-    """Number of messages in flight at which a participant refuses outside input."""
+    """Number of in-flight bytes at which a participant refuses external input."""
     outside_world: ClassVar[bool] = False
     """Whether agents have steps, questions, outputs and logged input. Then participants have disks of their own."""
     kinds: ClassVar[tuple[type[Agent], ...]] = ()
-    """Kinds of agents that other participants may take (`Options.elsewhere`)."""
+    """Agent classes that other participants may take over (`Options.elsewhere`)."""
     hosted: ClassVar[tuple[type[Agent], ...]] = ()
     """Kinds that all participants host on demand. `take` makes their agents."""
     idle_after: float | None = None
-    """Seconds after which agents on demand fall asleep."""
+    """Idle time in seconds after which on-demand agents go to sleep."""
     comes_to_rest: ClassVar[bool] = True
     """Whether agents begin no new work once the switch is off."""
     brief = False
-    """The run ends with `demand`. The general demands on a healed world would take as long as all the rest."""
+    """Whether to end the run after `demand`, skipping the general liveness checks, which would double its cost."""
     real_threads: ClassVar[bool] = False
     """Whether handlers start threads that use ``ctx.blocking`` (`simulations.cluster.lockstep`)."""
     item_bytes: ClassVar[int] = 1000
@@ -73,32 +77,32 @@ class Workload(ABC):
         self.switch = Switch()
         self.names = Names()
         self.begins_with: Forked | None = None
-        """A recorded moment of which the cluster is a fork."""
+        """A recorded epoch from which the cluster is forked, if any."""
         self.settings: dict[str, Any] = {}
         """Further arguments of each `Participant`."""
 
     @classmethod
     def says(cls, options: Options, targets: Mapping[str, tuple[str, ...]]) -> float:
-        """Average number of messages per tick that go into the busiest channel, even if many are queued there.
+        """Estimate the average number of messages per tick sent into the busiest channel, regardless of its backlog.
 
-        0: agents wait for answers before they send more, or send little in all.
+        Return 0 if agents wait for replies before sending more, or send very little.
         """
         return 0
 
     @abstractmethod
     def agents(self, participant: str) -> list[Agent]:
-        """Fresh agents of one life."""
+        """Create the declared agents for a new process of this participant."""
 
     def take(self, agent: str) -> Agent:
-        """Make an agent that moves here from another participant; only for `kinds`."""
+        """Create an agent that is taken over (`kinds`) or hosted on demand (`hosted`)."""
         raise NotImplementedError
 
     def take_at(self, life: ParticipantLife, agent: str) -> Agent:
-        """As `take`, with the code that this process runs."""
+        """Like `take`, but with the code version that this process runs."""
         return self.take(agent)
 
     def hosted_by(self, life: ParticipantLife) -> tuple[type[Agent], ...]:
-        """As `hosted`, with the code that this process runs."""
+        """Like `hosted`, but for the code version that this process runs."""
         return self.hosted
 
     def brings(self, agent: str) -> int:
@@ -106,93 +110,93 @@ class Workload(ABC):
         raise NotImplementedError
 
     def connected(self, cluster: SimulatedCluster) -> None:  # noqa: B027 - most have nothing to do here
-        """The cluster was made. Nothing runs yet."""
+        """Called when the cluster has been created, before anything runs."""
 
     def sinks(self, life: ParticipantLife) -> list[Sink]:
-        """The sinks of a life."""
+        """Create the output sinks of a process."""
         return []
 
     def connect(self, life: ParticipantLife, sinks: list[Sink]) -> None:  # noqa: B027 - as above
-        """A life was made. Nothing of it runs yet."""
+        """Called when a process has been created, before it runs."""
 
     def taken(self, life: ParticipantLife, agent: Agent) -> None:  # noqa: B027 - as above
-        """A life has made an agent that moves here from another participant."""
+        """Called when a process has created an agent with `take_at`."""
 
     def effect_ledger(self, life: ParticipantLife) -> EffectBackend | None:
-        """The effect ledger of a life's agents; None: it is on the participant's own disk."""
+        """Return a process's effect ledger, or None to keep it on the participant's local disk."""
         return None
 
     def raise_fence(self, incarnation: int) -> None:  # noqa: B027 - as above
-        """A coordinator fences the sinks: they must refuse older writers."""
+        """Fence the sinks, so that they reject writers from earlier incarnations."""
 
     def disk_lost(self, participant: str) -> None:  # noqa: B027 - as above
-        """A participant comes back with an empty disk."""
+        """Called when a participant has lost its disk."""
 
     def beside(self, other: Workload) -> None:
-        """This cluster has the same world outside as another one, which has its own name."""
+        """Share external services with the workload of another cluster."""
         raise NotImplementedError
 
     def check_fenced(self, incarnation: int) -> None:  # noqa: B027 - as above
-        """A participant is ordered into this incarnation.
+        """Check that the sinks are fenced before a participant is told to enter this incarnation.
 
         Raises:
             Violation: I23, a sink is not fenced.
         """
 
     def may_go(self, participant: str) -> bool:
-        """Whether a participant may go for good now."""
+        """Whether a fault may remove this participant permanently now."""
         return True
 
     def begin(self, life: ParticipantLife) -> None:  # noqa: B027 - most have nothing to do here
-        """A life has become a member. The start messages are in its agents' mailboxes."""
+        """Called when a process becomes a member. The start messages are already in its agents' mailboxes."""
 
     def use_api(self, api: ApiWorld) -> None:  # noqa: B027 - as above
-        """The world has the HTTP API: let customers come who use it."""
+        """Start users who call the HTTP API, in runs that have it."""
 
     def put_aside(self, life: ParticipantLife, letter: DeadLettered | Stopped | DeadLetter) -> None:
-        """A message became a dead letter, or an agent stopped. Handlers of a workload never raise, so this is a violation.
+        """Handle a dead letter or a stopped agent. By default handlers never raise, so this is a violation.
 
         Raises:
             Violation: I6.
         """
-        raise Violation("I6", f"{life.name}: a message was put aside: {letter.reason}")
+        raise Violation("I6", f"{life.name}: unexpected dead letter or stopped agent: {letter.reason}")
 
     def parked(self, life: ParticipantLife, turn: Parked) -> None:
-        """A turn waits for people.
+        """Handle a turn that is parked until an operator settles one of its steps.
 
         Raises:
-            Violation: I29. In most worlds a resolver can always tell what became of a step.
+            Violation: I29. In most runs a resolver can always determine a step's outcome.
         """
         if not (self.options.settled and turn.cause == "in-doubt"):
             raise Violation("I29", f"{turn.agent} is parked: {turn.reason}")
         life.cluster.probes.hit("turn.parked")
 
     def judge(self, cluster: SimulatedCluster, reader: EpochReader) -> None:  # noqa: B027 - as above
-        """Judge an epoch whose manifest has become visible, after the oracles."""
+        """Check an epoch whose manifest has become visible. This runs after the general oracles."""
 
     def judge_end(self, cluster: SimulatedCluster) -> None:  # noqa: B027 - as above
-        """Judge the end of a run, when all is quiet."""
+        """Check the final state of the idle cluster."""
 
     def touched(self) -> list[str]:
-        """How often agents have reached the outside. For forks, which must not."""
+        """Describe the external requests that agents have made. A dry-run fork must make none."""
         return []
 
     def close(self) -> None:  # noqa: B027 - as above
         """Clean up after the run, whatever its outcome is."""
 
     def healed(self, cluster: SimulatedCluster) -> None:  # noqa: B027 - as above
-        """The faults have ended, and the oracles have demanded nothing yet. May run the world."""
+        """Called when the faults have ended, before any liveness check. May advance the simulation."""
 
     def demand(self, cluster: SimulatedCluster) -> None:  # noqa: B027 - as above
-        """Demand what must happen in a healed world, after the oracles' demands. May run the world.
+        """Check the workload's own liveness conditions, after the general ones. May advance the simulation.
 
         Raises:
-            LivenessViolation: Something that must happen did not happen.
+            LivenessViolation: Required progress did not happen.
         """
 
     @abstractmethod
     def share(self, participant: str) -> int:
-        """Amount that a fresh life adds to the total."""
+        """Amount that a participant adds to the total when it starts with fresh agents."""
 
     @abstractmethod
     def held(self, fields: dict[str, Any]) -> int:

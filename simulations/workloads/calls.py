@@ -1,7 +1,7 @@
-"""Workload `calls`: clients draw numbers from counters, and from each other. Callers outside draw numbers, too.
+"""Workload `calls`: client agents request numbers from counters and from each other, and so do external callers.
 
-Calls run side by side, time out, become dead letters, and close circles. Some turns fail after their calls, and run
-again. `simulations.oracles.delivery.calls` judges it.
+Calls run concurrently, time out, become dead letters and form cycles. Some turns fail after their calls and are
+retried. `simulations.oracles.delivery.calls` checks the results. A `life` is one process instance of a participant.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
 _REFUSED: Final = "this draw is refused"
 _ALOUD: Final = "aloud"
-"""A draw whose name ends so is counted out in a stream."""
+"""Suffix of request names for which the handler also streams `_PIECES` items."""
 _PIECES: Final = 6
 
 
@@ -60,7 +60,7 @@ class Round(msgspec.Struct, frozen=True):
 
 
 class Counter(Agent, kind="counter"):
-    """Gives numbers. A turn that runs again gives another one."""
+    """Issues numbers. Rerunning a turn issues a different one, which makes duplicate execution visible."""
 
     failure = Retry(attempts=2, backoff=Backoff(first=0.05), order="sender")
     given = keyed(str, list[int])
@@ -72,7 +72,7 @@ class Counter(Agent, kind="counter"):
 
     @handler
     async def on_draw(self, ctx: Context, draw: Draw) -> int:
-        """Think for a moment, and answer."""
+        """Wait briefly, then issue a number."""
         await asyncio.sleep(ctx.message_id[1] % 4 * 0.03)
         if draw.refused:
             raise ValueError(_REFUSED)
@@ -90,7 +90,7 @@ class Counter(Agent, kind="counter"):
 
 
 class Client(Counter, kind="client"):
-    """Draws numbers in rounds."""
+    """Requests numbers in periodic rounds."""
 
     got = keyed(str, int)
 
@@ -100,14 +100,14 @@ class Client(Counter, kind="client"):
 
     @handler
     async def on_round(self, ctx: Context, due: Round) -> None:
-        """Two calls side by side, then perhaps one of another client."""
-        dice = ctx.message_id
+        """Call two counters concurrently, and then sometimes another client."""
+        entropy = ctx.message_id
         await asyncio.gather(
-            self._draw(ctx, 0, "counter", refused=dice[3] % 6 == 0), self._draw(ctx, 1, "counter", seconds=0.08)
+            self._draw(ctx, 0, "counter", refused=entropy[3] % 6 == 0), self._draw(ctx, 1, "counter", seconds=0.08)
         )
-        if dice[4] % 3:
+        if entropy[4] % 3:
             await self._draw(ctx, 2, "client")
-        if dice[5] % 4 == 0 and ctx.attempt == 1:
+        if entropy[5] % 4 == 0 and ctx.attempt == 1:
             raise ConnectionError("the turn fails after its calls")
         if self._workload.switch.on:
             ctx.after(self._workload.tick, due)
@@ -116,14 +116,14 @@ class Client(Counter, kind="client"):
         self, ctx: Context, n: int, kind: str, *, refused: bool = False, seconds: float | None = None
     ) -> None:
         workload, hit = self._workload, self.life.cluster.probes.hit
-        name, homes = f"{ctx.message_id.hex()[:12]}.{n}", names_of(workload.options)
-        first_name = f"{kind}/{homes[ctx.message_id[n] % len(homes)]}"
+        name, participants = f"{ctx.message_id.hex()[:12]}.{n}", names_of(workload.options)
+        first_name = f"{kind}/{participants[ctx.message_id[n] % len(participants)]}"
         target = workload.names.called_in(int(self.life.machine.incarnation), first_name)
         if target == self.id:
             return
         call = asyncio.ensure_future(ctx.call(target, Draw(name, refused), timeout=seconds))
         try:
-            # A timeout would hide lost answers. Only calls of agents that are gone for good are given up.
+            # A timeout would hide lost replies, so abandon a call only if its target is permanently gone.
             while not (await asyncio.wait([call], timeout=1))[0]:
                 if not workload.switch.on and self._is_gone(target):
                     return
@@ -132,7 +132,7 @@ class Client(Counter, kind="client"):
             hit("call.timed_out")
         except CallDeadlock as error:
             hit("call.circle")
-            workload.judged.expect(kind == "client", f"a counter waits for nobody, and yet {error}")
+            workload.judged.expect(kind == "client", f"false deadlock on a counter, which makes no calls: {error}")
         except CallFailed as error:
             hit("call.failed")
             workload.judged.expect(refused, f"a call fails without cause: {error}")
@@ -140,9 +140,9 @@ class Client(Counter, kind="client"):
             call.cancel()
 
     def _is_gone(self, agent: str) -> bool:
-        """An agent that was given up takes its mailbox along, also if a new one has its name by now."""
+        """Whether an agent is unroutable or was abandoned. Abandoning drops its mailbox, even if the name is reused."""
         rollbacks = self.life.cluster.placements.begun.values()
-        return agent not in self.life.machine.router.routes or any(agent in each.dropped for each in rollbacks)
+        return agent not in self.life.machine.router.routes or any(agent in rollback.dropped for rollback in rollbacks)
 
 
 class Calls(WorkloadWithoutTotal):
@@ -172,7 +172,7 @@ class Calls(WorkloadWithoutTotal):
     def taken(self, life: ParticipantLife, agent: Agent) -> None:
         cast("Counter", agent).life = life
 
-    # --- callers outside ----------------------------------------------------------------------------------------------
+    # --- external callers ---------------------------------------------------------------------------------------------
 
     def begin(self, life: ParticipantLife) -> None:
         if not life.visited:
@@ -184,33 +184,33 @@ class Calls(WorkloadWithoutTotal):
             return
         if life.member and life.hosts and life.driver is not None:
             agent = self._random.pick([host.id for host in life.hosts])
-            # A fork has the state of its origin, and does not know its tokens.
+            # Include the cluster name: a fork inherits its origin's state, but not its idempotency keys.
             token = f"{life.cluster.name} {agent} {self._random.below(3)}"
             first = self.names.first_in(int(life.machine.incarnation), agent)
             if first != first_of(agent):
-                token += f" of {first}"  # after a swap the name is another agent's, and a token is for one agent
+                token += f" of {first}"  # a swap gives the name to another agent, which needs its own idempotency key
             life.run(self._call(life, life.driver, agent, token), name="caller")
         life.later(1 + self._random.below(2 * SECOND), self._visit, life)
 
     async def _call(self, life: ParticipantLife, driver: Driver, agent: str, token: str) -> None:
-        """What the coordinators' API does at a participant."""
+        """Submit a call and wait for its reply, as the HTTP API does."""
         try:
             taken = await driver.input.take(agent, Draw(token), token, call=True)
             outcome = await driver.replies.wait(agent, taken.id, 3)
         except SnapshotError:
-            return  # the participant leaves or ends; a later caller has the same token
+            return  # the participant is shutting down; a later caller reuses the idempotency key
         if outcome.answer is not None:
             life.cluster.probes.hit("call.replied_again" if taken.duplicate else "call.replied")
         elif self.names.was_renamed(agent):
-            return  # the name may be that of another agent than the one that was called
+            return  # the name may now belong to a different agent
         self.judged.replied(life.ghost.incarnation, token, outcome)
 
     # --- over the HTTP API --------------------------------------------------------------------------------------------
 
     def use_api(self, api: ApiWorld) -> None:
-        """More callers use a `Client`, or a participant that need not have the agent."""
+        """Start more callers, which use a `Client` or a participant that may not host the agent."""
 
-        async def come() -> None:
+        async def call_once() -> None:
             lives = [
                 life for life in api.clients.cluster.lives.values() if life.alive and life.member and not life.host
             ]
@@ -220,21 +220,22 @@ class Calls(WorkloadWithoutTotal):
             else:
                 await self._call_anywhere(api, api.clients.any())
 
-        api.clients.again_and_again(come, 400 * MS)
+        api.clients.again_and_again(call_once, 400 * MS)
 
     async def _call_anywhere(self, api: ApiWorld, caller: participant.Client | participant.Participant) -> None:
         clients, random = api.clients, api.clients.random
         first_name = f"counter/{random.pick(names_of(self.options))}"
         agent, incarnation = self.names.now(first_name), clients.incarnation()
-        how = random.pick(("again", "once", _ALOUD, _ALOUD))
-        name = f"{first_name} {random.below(2) if how == 'again' else clients.cluster.world.now} {how}"
+        mode = random.pick(("again", "once", _ALOUD, _ALOUD))
+        name = f"{first_name} {random.below(2) if mode == 'again' else clients.cluster.world.now} {mode}"
         try:
-            if how == _ALOUD:
+            if mode == _ALOUD:
                 number = await self._listen(api, caller, agent, name)
             else:
-                number = await caller.call(agent, Draw(name), token=name if how == "again" else "", timeout=4)
+                number = await caller.call(agent, Draw(name), token=name if mode == "again" else "", timeout=4)
             # A rollback may undo a reply, if an operator goes further back or a log is lost.
-            incarnation *= incarnation == clients.incarnation()
+            if incarnation != clients.incarnation():
+                incarnation = 0
             self.judged.replied_with(incarnation, name, number)
             given = await caller.call(agent, Peek(name), timeout=1)
             if incarnation and incarnation == clients.incarnation():
@@ -249,31 +250,31 @@ class Calls(WorkloadWithoutTotal):
     async def _listen(
         self, api: ApiWorld, caller: participant.Client | participant.Participant, agent: str, name: str
     ) -> int:
-        """Read a call's stream, and return its reply. Now and then hang up, and go on from the last item."""
-        heard, after, hit = Heard(name), "", api.clients.cluster.probes.hit
-        for leaves in (api.clients.random.chance(1, 2), False):
+        """Read a call's stream and return its reply. Sometimes disconnect and resume from the last item."""
+        received, after, hit = Heard(name), "", api.clients.cluster.probes.hit
+        for disconnects in (api.clients.random.chance(1, 2), False):
             listening = caller.stream(agent, Draw(name), token=name, after=after, timeout=4)
             async with aclosing(aiter(listening)) as items:
                 async for item in items:
                     hit("stream.read_on" if after else "stream.item")
-                    heard.got(item)
-                    if leaves and api.clients.random.chance(1, 2):
+                    received.got(item)
+                    if disconnects and api.clients.random.chance(1, 2):
                         break
                 else:
                     return int(listening.reply)
             after = listening.last_id
         raise AssertionError("the second listener reads to the end")
 
-    # --- judging ------------------------------------------------------------------------------------------------------
+    # --- checks -------------------------------------------------------------------------------------------------------
 
     def put_aside(self, life: ParticipantLife, letter: DeadLettered | Stopped | DeadLetter) -> None:
-        """Only refused draws are given up.
+        """Check that only deliberately refused requests become dead letters.
 
         Raises:
             Violation: I44.
         """
         if not isinstance(letter, DeadLettered) or _REFUSED not in letter.reason:
-            raise Violation("I44", f"{life.name} gives a message up: {letter.reason}")
+            raise Violation("I44", f"unexpected dead letter or stopped agent on {life.name}: {letter.reason}")
 
     def judge(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
         self.judged.check_epoch(cluster, reader)

@@ -1,7 +1,8 @@
-"""Workload `cancels`: users give jobs to their chats, and stop most of them. `simulations.oracles.delivery.cancels` judges it.
+"""Workload `cancels`: users submit jobs to their chat agents, and cancel most of them.
 
-A job books, waits, and sends. It waits for a model, for time, for its retry, for a person who never answers, or for
-an aide who waits for one. Some jobs commit before they book, and some refund when they are cancelled.
+A job runs a ``book`` step, waits, and runs a ``send`` step. It waits for a model, a sleep, its own retry, a question
+that is never answered, or an aide agent that asks such a question. Some jobs commit before booking, and some refund
+when cancelled. `simulations.oracles.delivery.cancels` checks the results. A `life` is one process instance.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ _RUN: Final[ContextVar[JobRun]] = ContextVar("the run that calls a tool")
 
 
 class Work(msgspec.Struct, frozen=True):
-    """A job."""
+    """A job. `waits` is one of `WAITS`. It refunds on cancellation if `tidies`, and commits first if `commits`."""
 
     name: str
     waits: str
@@ -73,7 +74,7 @@ class Chat(Agent, kind="chat"):
 
     @handler
     def on_line(self, ctx: Context, line: Line) -> None:
-        """Be done at once."""
+        """Finish the job immediately."""
         self.ends[line.name] = DONE
 
     @handler
@@ -113,7 +114,7 @@ class Cancels(WorkloadWithoutTotal):
         """Jobs by the ids of their messages."""
         self._endless: set[bytes] = set()
         self._asking: set[ParticipantLife] = set()
-        """Where a user waits for an acknowledgement. Its job may still come."""
+        """Processes on which a user awaits an acknowledgement, so that another job may still arrive."""
         self._checked = 0
 
     def agents(self, participant: str) -> list[Agent]:
@@ -124,7 +125,7 @@ class Cancels(WorkloadWithoutTotal):
         cast("Chat", life.agents[0]).life = life
 
     async def book_and_wait(self, ctx: Context, work: Work, run: JobRun) -> None:
-        """The part of a job in which most orders hit it."""
+        """Run the booking step and the wait. Most cancellations arrive during this part."""
         run.knows = Booking.BEGUN
         await ctx.step(self.tool, "book", work.name, idempotent=True)
         run.knows = Booking.ENDED
@@ -136,14 +137,16 @@ class Cancels(WorkloadWithoutTotal):
         if work.waits == "sleep":
             waits.append(ctx.sleep(0.4))
         if work.waits == "call":
-            homes = names_of(self.options)
-            waits.append(ctx.call(f"aide/{homes[ctx.message_id[1] % len(homes)]}", Line(work.name), timeout=None))
+            participants = names_of(self.options)
+            waits.append(
+                ctx.call(f"aide/{participants[ctx.message_id[1] % len(participants)]}", Line(work.name), timeout=None)
+            )
         if work.waits == "retry" and ctx.attempt == 1:
             raise ConnectionError("the first attempt fails")
         await (waits[0] if len(waits) == 1 else asyncio.gather(*waits))
 
     async def tool(self, tool: str, job: str, token: str) -> None:
-        """The function of all steps."""
+        """Simulate a tool call, and report it to the oracle. All steps use this function."""
         run = _RUN.get()
         self.judged.called(run, tool, token)
         await asyncio.sleep(self._seconds(800 if tool == "model" else 100))
@@ -162,7 +165,7 @@ class Cancels(WorkloadWithoutTotal):
             life.run(self._use(life), name="user")
 
     async def _use(self, life: ParticipantLife) -> None:
-        """One thing after the other, so that an order cannot mean a job that is given later."""
+        """Submit and cancel jobs sequentially, so that a cancellation can never refer to a later job."""
         assert life.driver is not None, "it is a member"
         agent, gate, random = f"chat/{life.name}", life.driver.input, self._random
         while not life.driver.lifetime.ended.is_set():
@@ -185,49 +188,50 @@ class Cancels(WorkloadWithoutTotal):
             judged.may_mean(agent)
         assert life.driver is not None, "it is a member"
         message = token_message_id(token_hash(life.driver.core.cluster_identity(), name))
-        job, self._names[message] = judged.jobs.setdefault(name, Job(agent, work.tidies, work.commits)), name
-        given = Line(name) if random.chance(1, 4) else work
-        if given is work and work.waits in _ENDLESS:
+        job = judged.jobs.setdefault(name, Job(agent, work.tidies, work.commits))
+        self._names[message] = name
+        payload = Line(name) if random.chance(1, 4) else work
+        if payload is work and work.waits in _ENDLESS:
             self._endless.add(message)
         if when_busy == "wait" and random.chance(1, 5):
             job.meant = True
-            await gate.cancel(agent, name)  # the order overtakes its input
+            await gate.cancel(agent, name)  # the cancellation arrives before its input
             judged.hit(name)
             await asyncio.sleep(self._seconds(2000))
-        judged.note("Gives", f"{given} {when_busy}")
-        await gate.take(agent, given, name, call=bool(random.chance(1, 2)), when_busy=when_busy)
+        judged.note("Gives", f"{payload} {when_busy}")
+        await gate.take(agent, payload, name, call=bool(random.chance(1, 2)), when_busy=when_busy)
         job.acknowledged = True
 
     async def _cancel(self, gate: InputGate, agent: str, token: str = "") -> None:
         judged = self.judged
-        own = [name for name, job in judged.jobs.items() if job.agent == agent][-3:]
-        if not token and own and self._random.chance(1, 2):
-            token = self._random.pick(own)
+        recent_jobs = [name for name, job in judged.jobs.items() if job.agent == agent][-3:]
+        if not token and recent_jobs and self._random.chance(1, 2):
+            token = self._random.pick(recent_jobs)
         if token:
             judged.jobs[token].meant = True
         others = [] if token else judged.may_mean(agent)
         judged.note("Cancels", token or agent)
-        if found := await gate.cancel(agent, token):
+        if cancelled_id := await gate.cancel(agent, token):
             for job in others:
                 job.meant = False
-            judged.hit(self._names[found])
+            judged.hit(self._names[cancelled_id])
 
-    # --- judging ------------------------------------------------------------------------------------------------------
+    # --- checks -------------------------------------------------------------------------------------------------------
 
     def demand(self, cluster: SimulatedCluster) -> None:
-        """The users cancel the jobs that would wait for ever. Then all turns end, those of the aides too.
+        """Let users cancel the jobs that would wait forever, then check that all turns end, including the aides'.
 
         Raises:
             Violation: I47.
         """
         self.switch.on = False
 
-        def at_work() -> list[str]:
+        def busy() -> list[str]:
             users = [f"the user of {life.name}" for life in cluster.lives.values() if life in self._asking]
             return users + [host.id for life in cluster.lives.values() for host in life.hosts if host.unhandled()]
 
-        if not cluster.world.run(cluster.world.now + _DONE_NS, until=lambda: not at_work() and cluster.idle()):
-            raise LivenessViolation("I47", f"turns of {at_work()} do not end")
+        if not cluster.world.run(cluster.world.now + _DONE_NS, until=lambda: not busy() and cluster.idle()):
+            raise LivenessViolation("I47", f"turns of {busy()} do not end")
         lives = list(cluster.lives.values())
         self.judged.check_end({job: end for life in lives for job, end in cast("Chat", life.agents[0]).ends.items()})
         for life in lives:
@@ -238,8 +242,8 @@ class Cancels(WorkloadWithoutTotal):
         while life.participant.busy:  # noqa: ASYNC110 - nothing tells when the effect ledger has been written
             await asyncio.sleep(0.05)
         with suppress(SnapshotError):
-            if left := [entry.shown for entry in await life.participant.effects() if entry.payload]:
-                raise Violation("I47", f"all turns have ended, and these questions are open: {left}")
+            if open_questions := [entry.shown for entry in await life.participant.effects() if entry.payload]:
+                raise Violation("I47", f"all turns have ended, and these questions are open: {open_questions}")
         self._checked += 1
 
 

@@ -1,12 +1,13 @@
-"""Computes from the options whether channels can carry what agents send, and how long a marker takes.
+"""Estimates whether a run's channels can carry its traffic, and how long a marker is delayed.
 
-A marker waits behind earlier messages. So an epoch lasts as long as the longest queue of a channel, and if that is longer than the
-deadline, the epoch aborts and names the channel. With a window of one frame, each frame waits for the acknowledgement of the last
-one. If agents send more than such a channel can carry, its queue grows for ever and no epoch commits, whatever the product does. The
-same happens after a loss if the receiver keeps nothing that arrives behind the gap. Worlds must therefore not demand commits then.
+A marker queues behind earlier messages, so an epoch lasts as long as the longest channel backlog. If that exceeds the
+deadline, the epoch aborts and names the channel. With a one-frame window, each frame waits for the previous one's
+acknowledgement. If agents send faster than that, the backlog grows without bound and no implementation could commit an
+epoch. The same happens after a lost frame if the receiver cannot buffer later ones. Liveness checks must not require
+commits in such runs.
 
-A mailbox that has grown while its agent was away is similar. If each message is a piece of its own, the capture can take longer
-than the deadline.
+A mailbox that grew while its agent was unavailable is similar: if each message is stored as a separate piece, capturing
+it can take longer than the deadline.
 """
 
 from __future__ import annotations
@@ -20,11 +21,11 @@ if TYPE_CHECKING:
     from simulations.options import Options
 
 DRAWN_LOAD_MAX: Final = 0.5
-"""Greatest load in drawn worlds. A queue that has grown while a participant was away is gone after the same time again."""
+"""Maximum load in generated runs. At this load, a backlog drains in the same time as it took to build up."""
 LOAD_MAX: Final = 0.75
-"""With a greater load queues are long by chance alone. Then commits are demanded only while agents are at rest."""
+"""Above this load, long queues arise by chance alone, so commits are required only while agents are idle."""
 _LOOKS: Final = 6
-"""How often the clock is read, for `Options.turn_ns` each, between a frame that arrives and the frames that leave: a turn or two."""
+"""Clock reads between receiving a frame and sending the next (a turn or two). Each costs `Options.turn_ns`."""
 
 
 def round_trip_ns(options: Options) -> int:
@@ -34,18 +35,18 @@ def round_trip_ns(options: Options) -> int:
 
 def frame_trip_ns(options: Options) -> float:
     """Longest time that a channel needs for each message of a long queue."""
-    # Behind a gap the receiver keeps only what has room. The rest is sent again, one frame for each round trip.
+    # After a lost frame the receiver keeps only what fits its buffer. The rest is resent, one frame per round trip.
     window = min(options.window_bytes, max(options.reorder_bytes, options.frame_bytes))
     return round_trip_ns(options) / max(1, window // kind_of(options).item_bytes)
 
 
 def load(options: Options) -> float:
-    """Share of time for which the busiest channel is in use while agents work. From 1 on its queue grows for ever."""
+    """Return the utilization of the busiest channel while agents work. At 1 or more its queue grows without bound."""
     return kind_of(options).says(options, targets_of(options)) * frame_trip_ns(options) / options.tick_ns
 
 
 def slow_down(options: Options) -> None:
-    """Make the agents' ticks longer if the load is greater than `LOAD_MAX`. The channels' windows stay as they were drawn."""
+    """Lengthen the agents' tick until the load is at most `DRAWN_LOAD_MAX`. Channel windows are unchanged."""
     options.tick_ns = max(options.tick_ns, int(options.tick_ns * load(options) / DRAWN_LOAD_MAX))
 
 
@@ -53,7 +54,7 @@ def drained_ns(options: Options, queued: int) -> int:
     """Longest time until the queue of one channel is gone, while agents continue to send.
 
     Args:
-        options: Options of a world with a `load` of at most `LOAD_MAX`, or of one whose agents are at rest.
+        options: Options of a run whose `load` is at most `LOAD_MAX`, or whose agents are idle.
         queued: Number of messages in the queue.
     """
     busy = load(options)
@@ -64,7 +65,7 @@ def captured_ns(options: Options, messages: int) -> int:
     """Longest time that the capture and upload of one mailbox take while turns run between the slices.
 
     Args:
-        options: Options of the world. Its pieces may be as small as a message.
+        options: Options of the run. Its snapshot pieces may be as small as one message.
         messages: Number of messages in the mailbox.
     """
     size = messages * kind_of(options).item_bytes

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
 
 def workload_of(options: Options, targets: dict[str, tuple[str, ...]]) -> Workload:
-    """Make the workload that the options name.
+    """Create the workload named in the options.
 
     Args:
         options: Options of the run.
@@ -49,7 +49,7 @@ def workload_of(options: Options, targets: dict[str, tuple[str, ...]]) -> Worklo
 
 
 def kind_of(options: Options) -> type[Workload]:
-    """The class of a world's workload; nothing is known of users' agents."""
+    """Return the class of a run's workload, or the base class for user-supplied agents."""
     return _KINDS.get(options.workload, Workload)
 
 

@@ -1,11 +1,12 @@
-"""Workload `conversation`: agents talk to each other. An answer takes a model call, and sometimes tools or a human's approval.
+"""Workload `conversation`: agents talk to each other, using a model, tools and sometimes a human's approval.
 
-If two participants have channels in both directions, their talkers speak alternately: there is one *floor*, and the talker that has it
-speaks next. If there is only one direction, one lectures and the other listens. A talker without any channel talks to itself. A
-talk belongs to one pair of lives. A new life introduces itself, and the talk begins again.
+If two participants have channels in both directions, their talkers alternate: whoever holds the *floor* speaks next.
+With a channel in one direction only, one lectures and the other listens. A participant without channels has two local
+talkers. A talk belongs to one pair of *lives* (process instances): a restarted talker introduces itself and starts a
+new one. An alternating talk is named like ``p1.1-p2.3``, and a lecture like ``p1.1>p2``, with the life after the dot.
 
-A turn is long, because the model thinks and tools work outside (`simulations.workloads.external.tools`). So cuts come in the middle of turns. Some
-answers need a human's approval, which arrives as outside input seconds later. Until then the talker keeps the floor.
+Model and tool calls (`simulations.workloads.external.tools`) make turns long, so cuts occur in the middle of turns. An
+approval arrives as external input seconds after it is needed, and the talker keeps the floor until then.
 """
 
 from __future__ import annotations
@@ -37,13 +38,13 @@ if TYPE_CHECKING:
 LAST: Final = 12
 """Number of texts of a talk that a side keeps."""
 TOOLS_MAX: Final = 3
-"""Most tool calls of one turn."""
+"""Maximum number of tool calls per turn."""
 RECEIPTS: Final = 8
 """Number of receipts of tool calls that an agent keeps."""
 APPROVAL: Final = 6
-"""One answer in so many needs a human."""
+"""One in this many answers needs approval."""
 LOOK_NS: Final = 400 * MS
-"""Time between two looks of the human."""
+"""Polling interval of the human approver."""
 
 
 class Talk(msgspec.Struct, frozen=True):
@@ -67,7 +68,7 @@ class Hello(msgspec.Struct, frozen=True):
 
     life: int
     back: bool
-    """The answer to an introduction."""
+    """Whether this is the reply to an introduction."""
 
 
 class Said(msgspec.Struct, frozen=True):
@@ -92,7 +93,7 @@ class Lecture(msgspec.Struct, frozen=True):
 
 
 class Talker(Agent, kind="talker"):
-    """An agent that has its participant's talks, one turn at a time."""
+    """An agent that conducts all of its participant's talks."""
 
     life = value(int, default=0)
     talks = keyed(str, Talk)
@@ -152,7 +153,7 @@ class Talker(Agent, kind="talker"):
                 ctx.send(ctx.source, Hello(self._life, back=True))
 
     def _meets(self, partner: str, life: int) -> bool:
-        """Note the partner's life, and end the talk with its earlier one. Returns False if a later life is known already."""
+        """End any talk with an earlier life of the partner. Return False if a later life is already known."""
         for old, talk in list(self.talks.items()):
             if talk.partner == partner and ">" not in old:
                 if _life_in(old, partner) > life:
@@ -163,7 +164,7 @@ class Talker(Agent, kind="talker"):
 
     @handler
     async def on_said(self, ctx: Context, said: Said) -> None:
-        """Hear an utterance, and answer it in a talk in turns."""
+        """Record an utterance, and answer it unless it is part of a lecture."""
         talk = self.talks.get(said.talk)
         if not said.turns:
             talk = talk or Talk("")
@@ -231,10 +232,10 @@ class Talker(Agent, kind="talker"):
 
     async def _use_tools(self, ctx: Context, calls: int, text: str, *, together: bool) -> None:
         assert self.tools is not None, "a life is connected before its turns begin"
-        asked = (self.tools.call(ctx.self_id, ctx.message_id, number, f"{text} {number}") for number in range(calls))
-        found = await asyncio.gather(*asked) if together else [await one for one in asked]
+        requests = (self.tools.call(ctx.self_id, ctx.message_id, number, f"{text} {number}") for number in range(calls))
+        results = await asyncio.gather(*requests) if together else [await request for request in requests]
         self.calls += calls
-        for token, result in found:
+        for token, result in results:
             self.receipts[token] = result
         for token in list(self.receipts)[: len(self.receipts) - RECEIPTS]:
             del self.receipts[token]
@@ -245,7 +246,7 @@ class Talker(Agent, kind="talker"):
 
 
 def _life_in(name: str, who: str) -> int:
-    """A life of one side of a talk in turns."""
+    """Extract one talker's life number from the name of an alternating talk."""
     return next(int(side[len(who) + 1 :]) for side in _sides(name) if side.startswith(f"{who}."))
 
 
@@ -254,7 +255,7 @@ def _sides(name: str) -> list[str]:
 
 
 def _speaker(name: str) -> str:
-    """The lecturer of a talk, in any of its lives; "" for a talk in turns."""
+    """Extract the lecturer from a talk's name, or return "" for an alternating talk."""
     return name.rpartition(".")[0] if ">" in name else ""
 
 
@@ -266,7 +267,7 @@ class Conversation(AwaitedWorkload):
 
     @classmethod
     def says(cls, options: Options, targets: Mapping[str, tuple[str, ...]]) -> float:
-        """A lecturer sends one sentence per tick; a talk in turns has one utterance in flight."""
+        """A lecturer sends one sentence per tick; an alternating talk has one utterance in flight."""
         return 1
 
     def __init__(self, options: Options, targets: dict[str, tuple[str, ...]]) -> None:
@@ -322,17 +323,20 @@ class Conversation(AwaitedWorkload):
                 if not talk.asks:
                     continue
                 key = (host.id, name, talk.count)
-                asked = seen.setdefault(key, life.now)
-                if life.now - asked >= self._patience_ns and life.ingest(host.id, Approved(name, talk.count)) is None:
-                    # Arrives long before the next look, except for a second approval.
-                    seen[key] = 1 << 62 if self._human.chance(7, 8) else asked
+                asked_at = seen.setdefault(key, life.now)
+                if (
+                    life.now - asked_at >= self._patience_ns
+                    and life.ingest(host.id, Approved(name, talk.count)) is None
+                ):
+                    # Usually mark it as approved. Otherwise the next poll may send a duplicate approval.
+                    seen[key] = 1 << 62 if self._human.chance(7, 8) else asked_at
                     life.cluster.probes.hit("input.approved")
         life.later(LOOK_NS, self._look, life, seen)
 
-    # --- judging ------------------------------------------------------------------------------------------------------
+    # --- checks -------------------------------------------------------------------------------------------------------
 
     def judge(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
-        """Transcripts and effects.
+        """Check that an epoch's transcripts are consistent, and that its receipts match the tools' effects.
 
         Raises:
             Violation: I5, I29.
@@ -341,25 +345,25 @@ class Conversation(AwaitedWorkload):
         states = {agent: reader.state(agent).fields for agent in reader.agents()}
         for agent, fields in states.items():
             check_effects(cluster, self.effects, reader, agent, fields)
-        on_its_way = _utterances(reader)
+        in_flight = _utterances(reader)
         for name in sorted({name for fields in states.values() for name in fields.get("talks", {})}):
             turns = ">" not in name
-            found = []
+            sides = []
             for who, life in _ends(name):
                 state = states.get(f"talker/{who}")
                 if state is None or (life and state.get("life") != life):
                     break  # the talk has ended, because this side's life is not in the cut
                 talk = state.get("talks", {}).get(name)
-                found.append(
+                sides.append(
                     Side(f"talker/{who}", 0, ())
                     if talk is None
                     else Side(f"talker/{who}", talk["count"], talk["last"], bool(talk["floor"]))
                 )
-            if len(found) == 2:
-                said = [one for talk_name, one in on_its_way if talk_name == name]
-                if turns and not (found[0].known or found[0].floor or found[1].known or said):
+            if len(sides) == 2:
+                pending = [utterance for talk_name, utterance in in_flight if talk_name == name]
+                if turns and not (sides[0].known or sides[0].floor or sides[1].known or pending):
                     continue  # the talk has not begun yet
-                check_talk(epoch, name, found[0], found[1], said, turns=turns)
+                check_talk(epoch, name, sides[0], sides[1], pending, turns=turns)
 
     def share(self, participant: str) -> int:
         """A fresh life adds nothing: a new floor counts as a debt of the agent that created it."""
@@ -388,13 +392,13 @@ def _ends(name: str) -> list[tuple[str, int]]:
 
 def _utterances(reader: EpochReader) -> list[tuple[str, OnItsWay]]:
     """(talk, utterance) for all utterances in flight, in the order of their arrival."""
-    found: list[tuple[str, OnItsWay]] = []
+    utterances: list[tuple[str, OnItsWay]] = []
 
     def take(envelopes: Iterable[Envelope]) -> None:
         for envelope in envelopes:
             if envelope.type == "Said":
                 said = msgspec.msgpack.decode(envelope.body, type=Said)
-                found.append((said.talk, OnItsWay(envelope.target, said.number, said.text)))
+                utterances.append((said.talk, OnItsWay(envelope.target, said.number, said.text)))
 
     for agent in reader.agents():
         take(reader.mailbox(agent))
@@ -402,4 +406,4 @@ def _utterances(reader: EpochReader) -> list[tuple[str, OnItsWay]]:
         take(reader.channel(channel.source, channel.target))
     for member in reader.manifest.members:
         take(reader.unrouted(member.participant))
-    return found
+    return utterances

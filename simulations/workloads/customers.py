@@ -1,7 +1,9 @@
-"""Workload `customers`: agents on demand. Doors write to ever more customers, and these write to each other.
+"""Workload `customers`: on-demand agents. `Door` agents message a growing set of customers, who message each other.
 
-All participants host them, so each start, deploy and loss moves shards. Customers make steps, call tellers, set timers,
-emit, and get input. `simulations.oracles.recovery.shards` judges it.
+All participants host customers, so every start, deploy and loss moves shards. Customers run steps, call tellers, set
+timers, emit outputs and receive input. `simulations.oracles.recovery.shards` checks the results.
+
+A `life` is one process instance. A *zombie* is a process that was declared lost but is still running.
 """
 
 from __future__ import annotations
@@ -36,7 +38,7 @@ _AGAIN: Final = Retry(attempts=1000, backoff=Backoff(first=0.5, factor=1))
 
 
 class Visit(msgspec.Struct, frozen=True):
-    """Goes on for so many hops, among so many customers."""
+    """A message that is forwarded `hops` more times among the first `among` customers."""
 
     hops: int
     among: int
@@ -67,7 +69,7 @@ class Door(_Simulated, kind="door"):
 
     @handler
     def on_visit(self, ctx: Context, visit: Visit) -> None:
-        """Write to a customer. New ones come all the time."""
+        """Send a visit to a customer, and gradually widen the set of customers."""
         ctx.send(CUSTOMERS[ctx.message_id[0] % visit.among], visit)
         if self._workload.switch.on:
             among = min(visit.among + ctx.message_id[1] % 2, len(CUSTOMERS))
@@ -93,7 +95,7 @@ class Teller(_Simulated, kind="teller"):
 
 
 class Customer(Teller, kind="customer"):
-    """Passes visits on."""
+    """Forwards visits, and checks that each sender's visits arrive once and in order."""
 
     visits = value(int, default=0)
     sent = keyed(str, int)
@@ -106,30 +108,32 @@ class Customer(Teller, kind="customer"):
 
     @handler
     async def on_visit(self, ctx: Context, visit: Visit) -> None:
-        """Do what the message's id says, so that a turn that runs again does the same."""
-        dice, expect = ctx.message_id, self._workload.judged.expect
+        """Handle a visit. Choices derive from the message id, so that a rerun makes the same ones."""
+        entropy, expect = ctx.message_id, self._workload.judged.expect
         expect(self.starts == 1, f"{self.id} handles a message after {self.starts} starts")
         if visit.number:
-            due = self.got[ctx.source] = self.got.get(ctx.source, 0) + 1
-            expect(visit.number == due, f"{self.id} gets visit {visit.number} of {ctx.source}, and {due} is due")
+            expected = self.got[ctx.source] = self.got.get(ctx.source, 0) + 1
+            expect(
+                visit.number == expected, f"{self.id} gets visit {visit.number} of {ctx.source}, and {expected} is due"
+            )
         self.visits += 1
-        if dice[2] % 10 == 0:
-            # This charge comes first: its place in the turn must not depend on the order of messages.
-            await self._pay(ctx, dice.hex())
+        if entropy[2] % 10 == 0:
+            # This charge comes first: its position in the turn must not depend on message order.
+            await self._pay(ctx, entropy.hex())
         if self.visits == 2 and self._workload.shared:
-            # After a rollback another message may be the second. Only a ledger that has the step can tell.
+            # After a rollback another message may come second. Only a ledger with the step's record prevents a repeat.
             await self._pay(ctx, f"second visit to {self.id}")
-        match dice[2] % 10:
+        match entropy[2] % 10:
             case 1:
-                await ctx.call(TELLERS[dice[3] % len(TELLERS)], Once(dice.hex()), timeout=None)
+                await ctx.call(TELLERS[entropy[3] % len(TELLERS)], Once(entropy.hex()), timeout=None)
             case 2:
-                ctx.after(dice[3] / 200, Visit(0, visit.among))
+                ctx.after(entropy[3] / 200, Visit(0, visit.among))
             case 3:
-                ctx.emit("receipts", dice.hex())
+                ctx.emit("receipts", entropy.hex())
             case _:
-                pass  # most visits only go on
+                pass  # most visits are only forwarded
         if visit.hops:
-            target = CUSTOMERS[dice[0] % visit.among]
+            target = CUSTOMERS[entropy[0] % visit.among]
             self.sent[target] = self.sent.get(target, 0) + 1
             ctx.send(target, Visit(visit.hops - 1, visit.among, self.sent[target]))
 
@@ -138,7 +142,7 @@ class Customer(Teller, kind="customer"):
 
     async def _charge(self, what: str, *, token: str) -> bool:
         life = self.life
-        # No effect ledger on a zombie's own disk can stop it, so this bank does.
+        # A zombie's local effect ledger cannot fence it, so the bank does.
         if life.ghost.superseded or life.machine.incarnation < life.cluster.oracles.history.incarnation:
             raise ConnectionError("the bank does not serve zombies")
         self._workload.judged.charged(what, token)
@@ -151,7 +155,7 @@ class Customer(Teller, kind="customer"):
 
 
 class Customers(WorkloadWithoutTotal):
-    """The workload: a door on each participant, and the agents on demand."""
+    """The workload: a door on each participant, plus the on-demand agents."""
 
     messages: ClassVar[tuple[type, ...]] = (Visit, Once)
     outside_world: ClassVar[bool] = True
@@ -201,7 +205,7 @@ class Customers(WorkloadWithoutTotal):
             life.later(self._random.below(SECOND), self._post, life)
 
     def _post(self, life: ParticipantLife) -> None:
-        """The same inputs come again and again, at any participant."""
+        """Periodically submit duplicates of the same few inputs, on every participant."""
         if life.now < self.options.faults_ns:
             if life.member:
                 life.run(self._give(life, self._random.pick(CUSTOMERS[::3])), name="input")

@@ -1,7 +1,8 @@
-"""Workload `failing`: workers give jobs to themselves and to each other, and a service that they need has outages.
+"""Workload `failing`: workers send jobs to themselves and to each other, and depend on a service that has outages.
 
-There is one kind of worker for each way to fail: patient retries, dead letters, and a stop. An operator retries and drops dead letters
-and resumes agents, at any moment. `simulations.oracles.delivery.dead_letters` judges it.
+There is one worker kind per failure policy: keep retrying, dead-letter, or stop. At random times an operator retries or
+drops dead letters and resumes stopped agents. `simulations.oracles.delivery.dead_letters` checks the results.
+A `life` is one process instance of a participant.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ if TYPE_CHECKING:
     from simulations.options import Options
 
 ATTEMPTS: Final = 2
-"""Of the workers that give up."""
+"""Number of attempts before a `Hasty` or `Strict` worker gives up."""
 _SOON: Final = Backoff(first=0.05)
 
 
@@ -50,7 +51,7 @@ class Worker(Agent, kind="patient"):
     """An agent with the default failure policy."""
 
     origin = value(str, default="")
-    """Names its jobs, whatever the agent is called. An agent that begins anew has another one."""
+    """Identifies this worker's jobs across renames. It changes if the agent restarts with fresh state."""
     made = value(int, default=0)
     done = keyed(str, list[int])
     """Origin -> numbers of the jobs that it has handled, in order."""
@@ -71,8 +72,8 @@ class Worker(Agent, kind="patient"):
         workload = self._workload
         if not workload.switch.on:
             return
-        homes = workload.reach(first_of(self.id.partition("/")[2]))
-        other = f"{self.kind}/{homes[ctx.message_id[0] % len(homes)]}"
+        participants = workload.reach(first_of(self.id.partition("/")[2]))
+        other = f"{self.kind}/{participants[ctx.message_id[0] % len(participants)]}"
         ctx.send(self.id, Job(self.origin, self.made))
         ctx.send(workload.names.called_in(int(self.life.machine.incarnation), other), Job(self.origin, self.made + 1))
         self.made += 2
@@ -80,7 +81,7 @@ class Worker(Agent, kind="patient"):
 
     @handler
     async def on_job(self, ctx: Context, job: Job) -> None:
-        """Do a job, if the service is there."""
+        """Process a job, or fail if the service is down."""
         workload = self._workload
         workload.judged.attempt(self.life, ctx, cast("Retry", self.failure).backoff)
         if self.kind != Worker.kind and job.number % 4 == 0:
@@ -98,7 +99,7 @@ class Hasty(Worker, kind="hasty"):
 
 
 class Strict(Worker, kind="strict"):
-    """A worker that skips nothing."""
+    """A worker that stops rather than skip a failed job."""
 
     failure = Retry(attempts=ATTEMPTS, backoff=_SOON, then=Stop())
 
@@ -121,7 +122,7 @@ class Failing(WorkloadWithoutTotal):
         self._outage_ns = log_uniform(self._random, 400 * MS, 3 * SECOND)
         self._look_ns = log_uniform(self._random, 300 * MS, 2 * SECOND)
         self._refused: dict[str, bool] = {}
-        """Token -> whether the service has refused it. It answers a token always the same."""
+        """Step id -> whether the service refused it. A retry with the same id gets the same response."""
         self._cluster: SimulatedCluster
 
     def connected(self, cluster: SimulatedCluster) -> None:
@@ -149,12 +150,12 @@ class Failing(WorkloadWithoutTotal):
     # --- the service --------------------------------------------------------------------------------------------------
 
     def is_down(self) -> bool:
-        """Half of the time, while there are faults."""
+        """Whether the service is down, as it is for half of the fault phase."""
         now = self._cluster.world.now
         return now < self.options.faults_ns and now // self._outage_ns % 2 == 1
 
     async def call(self, what: str, token: str) -> None:
-        """A step. In an outage, charges are refused."""
+        """The step function that calls the service. Charges are refused during an outage."""
         if self._refused.setdefault(token, what.startswith("charge") and self.is_down()):
             self._cluster.probes.hit("letter.step_failed")
             raise StepFailed("refused")
@@ -180,13 +181,13 @@ class Failing(WorkloadWithoutTotal):
             return
         chosen = [letter for letter in host.letters.all() if not self.switch.on or self._random.chance(2, 3)]
         ids = tuple(letter.message.id.hex() for letter in chosen)
-        what = DecideLetters(retry=bool(self._random.chance(3, 4)), ids=ids, agent=host.id)
-        await self.judged.decided(life, what, chosen)
+        request = DecideLetters(retry=bool(self._random.chance(3, 4)), ids=ids, agent=host.id)
+        await self.judged.decided(life, request, chosen)
 
-    # --- judging ------------------------------------------------------------------------------------------------------
+    # --- checks -------------------------------------------------------------------------------------------------------
 
     def put_aside(self, life: ParticipantLife, letter: DeadLettered | Stopped | DeadLetter) -> None:
-        """Only two kinds give up, and only after all their attempts.
+        """Check that only `Hasty` and `Strict` workers give up, and only after all their attempts.
 
         Raises:
             Violation: I41.

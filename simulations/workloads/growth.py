@@ -1,10 +1,11 @@
-"""Workload `growth`: keyed state that grows, changes in some places and loses its oldest entries, so that epochs build on each other.
+"""Workload `growth`: keyed state that grows, changes and evicts old entries, to exercise incremental snapshots.
 
-Each archive adds entries, replaces and deletes some, writes some again with the same bytes, and sends new ones to others. The seed
-draws the sizes of segments and packs, from a few entries up to the sizes of production. So an epoch writes several chunks and packs,
-and refers to many more of older epochs.
+Each archive agent adds, replaces and deletes entries, rewrites some with identical bytes, and sends new ones to others.
+The seed picks segment and pack sizes, from a few entries up to the production sizes. An epoch therefore writes several
+chunks and packs, and refers to many more from older epochs.
 
-An archive counts in its own state how much it writes. `simulations.oracles.stored.growth` compares an epoch's new bytes with that.
+Each archive counts the bytes that it writes, and `simulations.oracles.stored.growth` compares each epoch's new bytes
+with that count. `life` numbers an archive's process instance, so that a restarted one generates different data.
 """
 
 from __future__ import annotations
@@ -29,9 +30,9 @@ if TYPE_CHECKING:
     from simulations.options import Options
 
 ENTRY_OVERHEAD: Final = 24
-"""Most bytes that an entry takes besides its key and value."""
+"""Upper bound on an entry's size in addition to its key and value."""
 SHARED: Final = 3
-"""One new entry in so many also goes to another archive."""
+"""One in this many new entries is also sent to another archive."""
 LINE: Final = 40
 IMAGE: Final = 6_000
 
@@ -205,7 +206,7 @@ class Growth(Workload):
         self.chunks.demand_whole(cluster.store.meant)
 
     def share(self, participant: str) -> int:
-        """A fresh life adds nothing: entries that were sent count as a debt."""
+        """Return 0: a sent entry counts negatively for its sender, so the total starts and stays at zero."""
         return 0
 
     def held(self, fields: dict[str, Any]) -> int:

@@ -1,6 +1,8 @@
-"""Workload `guests`: that of `customers`, whose agents now fall asleep soon, and guests who are forgotten and begin again.
+"""Workload `guests`: extends `customers` with a short idle timeout, and agents that are deleted and recreated.
 
-Guests forget themselves. Strangers are also forgotten by an operator, at any moment. `simulations.oracles.recovery.sleep` judges it.
+A porter agent invites guests. A guest deletes itself with ``ctx.forget()`` after its last stay, and the next message
+recreates it. An operator also deletes the `STRANGERS` at random times. Nothing of a deleted guest may survive, and no
+message queued for a self-deleted one may be lost. `simulations.oracles.recovery.sleep` checks the results.
 """
 
 from __future__ import annotations
@@ -30,14 +32,14 @@ PORTER: Final = "guest/porter"
 
 
 class Stay(msgspec.Struct, frozen=True):
-    """A guest tells a teller of it, whichever of its lives gets it."""
+    """An invitation. Whichever instance of the guest receives it reports it to a teller."""
 
     name: str
     last: bool
 
 
 class Reminder(msgspec.Struct, frozen=True):
-    """From a guest to itself."""
+    """A guest's message to itself, tagged with the id of the instance that sent it."""
 
     start: str
 
@@ -58,58 +60,58 @@ class Guest(Teller, kind="guest"):
     start = value(str, default="")
     left = value(bool, default=False)
     invited = keyed(str, int)
-    """Of the porter."""
+    """The stays sent so far. Only the porter uses this."""
     _ready = False
 
     async def on_start(self, ctx: Context) -> None:
-        """Register this life. The teller notices an id that it has had before."""
+        """Register this instance's id with a teller, which detects duplicates."""
         self.start, self._ready = ctx.message_id.hex(), True
         ctx.send(TELLERS[0], Once(f"start {self.start}"))
 
     async def on_restored(self, ctx: Context, what: Restoration) -> None:
-        """Make what is not saved."""
+        """Rebuild the transient state."""
         self._ready = True
 
     @handler
     def on_visit(self, ctx: Context, visit: Visit) -> None:
-        """As the porter, write to a guest. The second message may come right behind its end."""
-        dice, everybody = ctx.message_id, (*GUESTS, *STRANGERS)
-        target = everybody[dice[0] % len(everybody)]
-        for number in range(1 + dice[1] % 2):
-            name = f"{'stay' if target in GUESTS else 'pass'} {dice.hex()[:12]}.{number}"
+        """As the porter, send a guest one or two stays. The second may arrive just after the guest deletes itself."""
+        entropy, guests = ctx.message_id, (*GUESTS, *STRANGERS)
+        target = guests[entropy[0] % len(guests)]
+        for number in range(1 + entropy[1] % 2):
+            name = f"{'stay' if target in GUESTS else 'pass'} {entropy.hex()[:12]}.{number}"
             self.invited[name] = 1
-            ctx.send(target, Stay(name, last=dice[2 + number] % 3 == 0))
+            ctx.send(target, Stay(name, last=entropy[2 + number] % 3 == 0))
 
     @handler
     async def on_stay(self, ctx: Context, stay: Stay) -> None:
-        """Leave something behind of each kind."""
+        """Create a message, a timer and sometimes an output, so that a deletion has each of them to deal with."""
         self._check(self.start)
-        dice = ctx.message_id
+        entropy = ctx.message_id
         if self.id in STRANGERS:
             await ctx.call(TELLERS[1], Once(stay.name), timeout=None)
         else:
             ctx.send(TELLERS[0], Once(stay.name))
-        ctx.after(dice[0] / 64, Reminder(self.start))
+        ctx.after(entropy[0] / 64, Reminder(self.start))
         ctx.send(self.id, Reminder(self.start))
-        if dice[1] % 2:
-            ctx.emit("receipts", dice.hex())
+        if entropy[1] % 2:
+            ctx.emit("receipts", entropy.hex())
         if stay.last:
             self.left = True
             ctx.forget()
 
     @handler
     def on_reminder(self, ctx: Context, reminder: Reminder) -> None:
-        """It must be of this life."""
+        """Check that the reminder comes from this instance, not from a deleted one."""
         self._check(reminder.start)
 
     def _check(self, start: str) -> None:
         expect = self._workload.judged.expect
-        expect(start == self.start and not self.left, f"{self.id} has something of a life that is forgotten", "I51")
+        expect(start == self.start and not self.left, f"{self.id} has data from a forgotten instance", "I51")
         expect(self._ready, f"{self.id} handles a message before on_start or on_restored", "I51")
 
 
 class Guests(Customers):
-    """The workload."""
+    """The `customers` workload, plus guests and an operator who deletes some of them."""
 
     messages: ClassVar[tuple[type, ...]] = (*Customers.messages, Stay, Reminder)
     kinds: ClassVar[tuple[type[Agent], ...]] = (Bell,)
@@ -121,8 +123,8 @@ class Guests(Customers):
 
     def take(self, agent: str) -> Agent:
         kind, _, name = agent.partition("/")
-        own = next((cls for cls in (Bell, Guest) if cls.kind == kind), None)
-        return super().take(agent) if own is None else own(name, self)
+        agent_class = next((cls for cls in (Bell, Guest) if cls.kind == kind), None)
+        return super().take(agent) if agent_class is None else agent_class(name, self)
 
     def _post(self, life: ParticipantLife) -> None:
         super()._post(life)
@@ -133,23 +135,25 @@ class Guests(Customers):
         await life.consult(ForgetAgent(agent=agent))
 
     def judge(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
-        """No message is lost with the guest that it was behind, and no epoch has the state of one that has left."""
+        """Check that the epoch has no deleted guest, and has lost no message that was queued for one."""
         epoch = reader.manifest.epoch
-        whole = EpochReader.open(cluster.store.meant, epoch)
+        intact = EpochReader.open(cluster.store.meant, epoch)
         for name, cut in cuts_of(cluster.ghost, reader.manifest).items():
-            more = [
-                each.id
-                for each in whole.snapshot(name).agents
-                if each.id not in cut.states and (each.fields or not each.outputs)
+            unexpected = [
+                stored.id
+                for stored in intact.snapshot(name).agents
+                if stored.id not in cut.states and (stored.fields or not stored.outputs)
             ]
-            self.judged.expect(not more, f"epoch {epoch} has {more} at {name}, which were not there at its cut", "I51")
+            self.judged.expect(
+                not unexpected, f"epoch {epoch} has {unexpected} at {name}, which were not there at its cut", "I51"
+            )
         open_stays: Counter[str] = Counter()
-        for agent in whole.agents():
-            state = whole.state(agent).fields
+        for agent in intact.agents():
+            state = intact.state(agent).fields
             self.judged.expect(not state.get("left"), f"epoch {epoch} has {agent}, which is forgotten", "I51")
             open_stays.update(state.get("invited"))
             open_stays.subtract(state.get("handled"))
-        waiting = (message for message in messages_in(whole) if message.type in {"Stay", "Once"})
+        waiting = (message for message in messages_in(intact) if message.type in {"Stay", "Once"})
         open_stays.subtract(msgspec.msgpack.decode(message.body)["name"] for message in waiting)
         wrong = {name: count for name, count in open_stays.items() if count and name.startswith("stay")}
         self.judged.expect(not wrong, f"epoch {epoch} lacks {wrong}", "I51")

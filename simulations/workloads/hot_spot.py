@@ -1,11 +1,12 @@
-"""Workload `hot-spot`: all work goes to one agent, which takes long for each job.
+"""Workload `hot-spot`: all work goes to one slow agent, to exercise backpressure.
 
-Clients outside give jobs to the gates, one on each participant, and some directly to the hot agent. Gates number their jobs and pass
-them on. The hot agent is on the participant with most incoming channels and handles one job at a time. So its mailbox grows, and
-channel states grow, too, while it is unreachable. No job may be lost, and the jobs of each gate must arrive in order.
+External clients submit jobs to a gate agent on each participant, or sometimes directly to the hot agent. Gates number
+their jobs and forward them. The hot agent runs on the participant with the most incoming channels, and handles one job
+at a time. Its mailbox therefore grows, as do the channel states while it is unreachable. No job may be lost, and each
+gate's jobs must arrive in order. A gate is identified by its *life*, the number of its process instance.
 
-A participant refuses outside input while too many messages are in flight there. So the memory of a gate's participant is limited,
-whatever clients do. The hot agent's mailbox is not limited for messages from other participants.
+A participant refuses external input while it has too much in flight, which bounds a gate's memory whatever the clients
+do. The hot agent's mailbox has no limit for messages from other participants.
 """
 
 from __future__ import annotations
@@ -31,11 +32,11 @@ if TYPE_CHECKING:
     from simulations.options import Options
 
 JOBS_MAX: Final = 240
-"""Approximate number of jobs in a run. The hot agent can finish them within the time that a healed world has."""
+"""Approximate number of jobs per run: few enough for the hot agent to finish within the liveness limits."""
 GREEDY: Final = 40
 """Number of jobs that a greedy client gives at once."""
 GROWTH: Final = 2
-"""Most times that a job grows while it is passed on, by a number, the gate's name and a header."""
+"""Maximum factor by which a job grows when a gate adds its number, name and header."""
 
 
 class Job(msgspec.Struct, frozen=True):
@@ -87,7 +88,7 @@ class Hot(Agent, kind="hot"):
 
     @handler
     async def on_piece(self, ctx: Context, piece: Piece) -> None:
-        """Work on it."""
+        """Process a forwarded job, and count ordering errors."""
         await asyncio.sleep(self._work)
         wrong = arrived(self.next, self.gaps, piece.gate, piece.number)
         self.late += wrong == "late"
@@ -96,7 +97,7 @@ class Hot(Agent, kind="hot"):
 
     @handler
     async def on_job(self, ctx: Context, job: Job) -> None:
-        """Work on it."""
+        """Process a job that came directly from a client."""
         await asyncio.sleep(self._work)
         self.direct += 1
 
@@ -125,10 +126,10 @@ class HotSpot(AwaitedWorkload):
     def agents(self, participant: str) -> list[Agent]:
         """A gate, and on one participant the hot agent."""
         self._lives += 1
-        found: list[Agent] = [Gate(participant, life=self._lives, hot=f"hot/{self.home}")]
+        agents: list[Agent] = [Gate(participant, life=self._lives, hot=f"hot/{self.home}")]
         if participant == self.home:
-            found.append(Hot(self.home, work_ns=self._work_ns))
-        return found
+            agents.append(Hot(self.home, work_ns=self._work_ns))
+        return agents
 
     def begin(self, life: ParticipantLife) -> None:
         """Let clients use the new member, if it can reach the hot agent."""
@@ -176,11 +177,11 @@ class HotSpot(AwaitedWorkload):
             check_memory(life, 0, growth=GROWTH)
 
     def share(self, participant: str) -> int:
-        """A fresh life adds nothing: jobs that a gate has passed on count as its debt."""
+        """Return 0: a forwarded job counts negatively for its gate, so the total starts and stays at zero."""
         return 0
 
     def held(self, fields: dict[str, Any]) -> int:
-        """Minus the jobs that a gate has passed on, or plus those that the hot agent has received."""
+        """Return the jobs received minus the jobs forwarded."""
         return int(fields.get("taken", 0)) - int(fields.get("passed", 0))
 
     def carried(self, envelope: Envelope) -> int:

@@ -1,6 +1,7 @@
-"""Workload `left-out`: users call scribes and repeat their calls, while an operator goes back and leaves input out.
+"""Workload `left-out`: an operator restores earlier epochs and skips later input, while users send and retry calls.
 
-`simulations.oracles.recovery.left_out` judges it.
+`simulations.oracles.recovery.left_out` checks which inputs were handled and what their callers were told. A `life` is
+one process instance of a participant.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ _DONE_NS: Final = 60 * SECOND
 
 
 class Entry(msgspec.Struct, frozen=True):
-    """An input. Its name is its token."""
+    """An input. Its name is also its idempotency key."""
 
     name: str
 
@@ -55,9 +56,9 @@ class Scribe(Agent, kind="scribe"):
 
     @handler
     async def on_entry(self, ctx: Context, entry: Entry) -> None:
-        """Make a step, and sometimes ask, so that an undone turn leaves something in the effect ledger."""
-        given = self._workload.given[entry.name]
-        given.last_run_in = max(given.last_run_in, self.life.machine.incarnation)
+        """Run a step and sometimes ask a question, so that a reverted turn leaves records in the effect ledger."""
+        submission = self._workload.given[entry.name]
+        submission.last_run_in = max(submission.last_run_in, self.life.machine.incarnation)
         await ctx.step(_look_up, entry.name, repeatable=True)
         if entry.name[-1] in "147":
             with suppress(QuestionExpired):
@@ -98,14 +99,14 @@ class LeavingOut(WorkloadWithoutTotal):
         assert life.driver is not None, "it is a member"
         random = self._random
         while life.now < self.options.faults_ns and not life.driver.lifetime.ended.is_set():
-            own = [name for name, each in self.given.items() if each.taker == life.name]
-            name = random.pick(own) if own and random.chance(1, 3) else f"entry {len(self.given)}"
+            sent_here = [name for name, earlier in self.given.items() if earlier.taker == life.name]
+            name = random.pick(sent_here) if sent_here and random.chance(1, 3) else f"entry {len(self.given)}"
             agent = f"scribe/{random.pick(names_of(self.options))}"
-            given = self.given.setdefault(name, Given(life.name, agent, life.machine.incarnation))
+            submission = self.given.setdefault(name, Given(life.name, agent, life.machine.incarnation))
             self._asking.add(life)
             with suppress(SnapshotError):
-                await life.driver.input.take(given.agent, Entry(name), name, call=True)
-                given.acknowledged_in = given.acknowledged_in or life.machine.incarnation
+                await life.driver.input.take(submission.agent, Entry(name), name, call=True)
+                submission.acknowledged_in = submission.acknowledged_in or life.machine.incarnation
             self._asking.discard(life)
             await asyncio.sleep(log_uniform(random, 30, 500) / 1000)
 
@@ -116,13 +117,13 @@ class LeavingOut(WorkloadWithoutTotal):
         if cluster.world.now >= self.options.faults_ns:
             return
         cluster.world.after(random.between(200 * MS, 1500 * MS), random, self._go_back)
-        there = [each for each in cluster.operator.there() if each in self._held][-3:]
-        if not there or (self._last and self._last not in cluster.answers):
+        epochs = [number for number in cluster.operator.there() if number in self._held][-3:]
+        if not epochs or (self._last and self._last not in cluster.answers):
             return
-        epoch = random.pick(there)
+        epoch = random.pick(epochs)
         later = [name for name in self.given if name not in self._held[epoch] and random.chance(1, 3)]
         choice = random.pick((Choice(), Choice(tuple(later)), Choice(everything=True)))
-        if choice and random.chance(1, 3):  # somebody else has just asked for the same epoch
+        if choice and random.chance(1, 3):  # race with another operator who restores the same epoch
             self._ask(epoch, Choice())
         cluster.world.after(log_uniform(random, MS, 50 * MS), random, self._ask, epoch, choice)
 
@@ -135,20 +136,20 @@ class LeavingOut(WorkloadWithoutTotal):
                 self._orders[name] = Order(self._held[epoch], choice.tokens)
             leader.enter(leader.feed, RestoreRequested(request=name, epoch=epoch, reason=name, leave_out=choice.named))
 
-    # --- judging ------------------------------------------------------------------------------------------------------
+    # --- checks -------------------------------------------------------------------------------------------------------
 
     def judge(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
-        """Note which inputs an epoch has."""
+        """Record which inputs an epoch contains."""
         held = self._held[reader.manifest.epoch] = set()
         for agent in reader.agents():
-            held.update(reader.state(agent).fields["counts"], (each.token for each in reader.mailbox(agent)))
+            held.update(reader.state(agent).fields["counts"], (message.token for message in reader.mailbox(agent)))
         for name in (member.participant for member in reader.manifest.members):
-            held.update(each.token for each in reader.unrouted(name))
+            held.update(message.token for message in reader.unrouted(name))
             for channel in reader.snapshot(name).incoming:
-                held.update(each.token for each in reader.channel(channel.source, name))
+                held.update(message.token for message in reader.channel(channel.source, name))
 
     def demand(self, cluster: SimulatedCluster) -> None:
-        """All input comes to its end, and each caller asks for it.
+        """Wait until all input is processed, fetch each call's outcome, and check it.
 
         Raises:
             Violation: I70.
@@ -160,11 +161,13 @@ class LeavingOut(WorkloadWithoutTotal):
             life.run(self._fetch(life), name="callers")
         self._wait_for_rest()
         assert cluster.log.leader is not None, "the world is healed"
-        begun = {each.cause: each.incarnation for each in cluster.log.leader.ledger.state.rollbacks.values()}
-        for name, order in self._orders.items():
-            order.incarnation = begun.get(name) or cluster.answers.get(name, {}).get("incarnation", 0)
-            if any(order.hits(token, each.acknowledged_in) for token, each in self.given.items()):
-                cluster.probes.hit("left_out.by_token" if order.tokens else "left_out.all")
+        incarnations = {
+            rollback.cause: rollback.incarnation for rollback in cluster.log.leader.ledger.state.rollbacks.values()
+        }
+        for name, restore in self._orders.items():
+            restore.incarnation = incarnations.get(name) or cluster.answers.get(name, {}).get("incarnation", 0)
+            if any(restore.hits(token, submission.acknowledged_in) for token, submission in self.given.items()):
+                cluster.probes.hit("left_out.by_token" if restore.tokens else "left_out.all")
         handled = {name: count for life in lives for name, count in cast("Scribe", life.agents[0]).counts.items()}
         check_left_out(self.given, self._orders.values(), handled)
         if self._open:
@@ -173,19 +176,19 @@ class LeavingOut(WorkloadWithoutTotal):
     def _wait_for_rest(self) -> None:
         cluster = self._cluster
 
-        def at_work() -> list[str]:
+        def busy() -> list[str]:
             lives = cluster.lives.values()
-            return [life.name for life in lives if life in self._asking or any(x.unhandled() for x in life.hosts)]
+            return [life.name for life in lives if life in self._asking or any(host.unhandled() for host in life.hosts)]
 
-        if not cluster.world.run(cluster.world.now + _DONE_NS, until=lambda: not at_work() and cluster.idle()):
-            raise LivenessViolation("I70", f"the input of {at_work()} comes to no end")
+        if not cluster.world.run(cluster.world.now + _DONE_NS, until=lambda: not busy() and cluster.idle()):
+            raise LivenessViolation("I70", f"{busy()} did not finish processing their input")
 
     async def _fetch(self, life: ParticipantLife) -> None:
         assert life.driver is not None, "it is a member"
-        for name, given in self.given.items():
-            if given.acknowledged_in and given.agent == life.agents[0].id:
+        for name, submission in self.given.items():
+            if submission.acknowledged_in and submission.agent == life.agents[0].id:
                 message = token_message_id(token_hash(life.driver.core.cluster_identity(), name))
-                outcome = await life.driver.replies.wait(given.agent, message, 20)
-                given.told = outcome.reason or outcome.state
+                outcome = await life.driver.replies.wait(submission.agent, message, 20)
+                submission.told = outcome.reason or outcome.state
         self._open += [entry.origin for entry in await life.participant.effects() if entry.payload]
         self._asking.discard(life)

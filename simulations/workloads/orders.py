@@ -1,8 +1,10 @@
-"""Workload `orders`: tills place orders. Desks charge them at a bank outside, sometimes ask a human, and emit receipts.
+"""Workload `orders`: till agents place orders. Desk agents charge them at an external bank and emit receipts.
 
-It has everything that a rollback must not repeat: a charge is a step, an approval is a question, a receipt is an output. Some
-orders come from customers outside, who repeat an order with its token until it is acknowledged. The id of an order comes from its
-message, so a repeated message is the same order.
+It covers everything that a rollback must not repeat: a charge is a step, a human's approval is a question, and a
+receipt is an output. Some orders come from external customers, who retry with the same idempotency key (`token`) until
+they get an acknowledgement. An order's id derives from its message, so a repeated message is the same order.
+
+A `life` is one process instance of a participant. An agent's *first name* is its name before any rename.
 """
 
 from __future__ import annotations
@@ -40,9 +42,9 @@ if TYPE_CHECKING:
     from simulations.workloads.base import Switch, Workload
 
 ASKS: Final = 6
-"""One order in so many needs a human."""
+"""One in this many orders needs a human's approval."""
 LOOK_NS: Final = 300 * MS
-"""Time between two looks of the human."""
+"""Polling interval of the human approver."""
 _AGAIN: Final = Retry(attempts=60, backoff=Backoff(first=0.02, maximum=1.0))
 
 
@@ -51,7 +53,7 @@ class Order(msgspec.Struct, frozen=True):
 
     cents: int
     name: str = ""
-    """The token of an order from outside. Other orders are identified by the message's id."""
+    """The name of an external order, normally its idempotency key. Other orders are identified by their message id."""
 
 
 class Half(msgspec.Struct, frozen=True):
@@ -83,7 +85,7 @@ class Till(Agent, kind="till"):
         self._burst = burst
         self._switch = switch
         self.ways: Ways | None = None
-        """Its connections to the outside, which are made when the life begins."""
+        """The client for external services, set before the process starts."""
 
     async def on_start(self, ctx: Context) -> None:
         """Start the timer."""
@@ -103,7 +105,7 @@ class Till(Agent, kind="till"):
         ctx.after(self._tick, Next())
 
     def _begin_pair(self, ctx: Context) -> None:
-        """Send two halves, each after a while. When the turn runs again after a rollback, the other one may come first."""
+        """Schedule both halves with random delays, so that they may arrive in the opposite order after a rollback."""
         assert self.ways is not None, "a life is connected before its turns begin"
         desk = self._desks[ctx.message_id[4] % len(self._desks)]
         for side in (1, 2):
@@ -111,7 +113,7 @@ class Till(Agent, kind="till"):
 
     @handler
     def on_half(self, ctx: Context, half: Half) -> None:
-        """Send the half that has waited here."""
+        """Forward a delayed half to its desk."""
         assert self.ways is not None, "a life is connected before its turns begin"
         ctx.send(self._names.called_in(self.ways.incarnation, half.desk), half)
 
@@ -128,7 +130,7 @@ class Desk(Agent, kind="desk"):
     taken = value(int, default=0)
     """Number of orders from tills."""
     halves = keyed(str, int)
-    """Pair -> the sides that are here, as bits."""
+    """Pair -> bit mask of the halves received."""
     pairs = keyed(str, int)
     """Pair -> the bank's receipt."""
 
@@ -136,7 +138,7 @@ class Desk(Agent, kind="desk"):
         super().__init__(name)
         self._patience = patience
         self.ways: Ways | None = None
-        """Its connections to the outside, which are made when the life begins."""
+        """The client for external services, set before the process starts."""
 
     @handler
     async def on_order(self, ctx: Context, order: Order) -> None:
@@ -183,9 +185,9 @@ class Desk(Agent, kind="desk"):
 
 
 class Orders(AwaitedWorkload):
-    """The workload: a till and a desk on each participant; bank, archive, customers and a human outside.
+    """The workload: a till and a desk on each participant, and an external bank, archive, customers and approver.
 
-    In worlds where agents move, customers repeat an order that is not acknowledged at any participant.
+    In runs where agents can move, customers may retry an unacknowledged order on any participant.
     """
 
     messages: ClassVar[tuple[type, ...]] = (Order, Half, Next)
@@ -243,7 +245,7 @@ class Orders(AwaitedWorkload):
         return [f"desk/{name}" for name in (participant, *self.targets[participant])]
 
     def brings(self, agent: str) -> int:
-        """Does nothing."""
+        """Return 0: a fresh agent adds nothing to the total."""
         return 0
 
     def effect_ledger(self, life: ParticipantLife) -> SharedEffects | None:
@@ -254,7 +256,7 @@ class Orders(AwaitedWorkload):
         return [ArchiveSink()]
 
     def connect(self, life: ParticipantLife, sinks: list[Sink]) -> None:
-        """Give a life its connections to the outside, before anything of it runs."""
+        """Give a new process's agents and sinks their client for external services."""
         ways = Ways(self.outside, life)
         for sink in sinks:
             assert isinstance(sink, ArchiveSink)
@@ -280,7 +282,7 @@ class Orders(AwaitedWorkload):
                 logs.remove(participant)
                 if not logs:
                     self.lost.add(token)
-        # Who has answered there may be asked again.
+        # Answers stored on that disk are gone, so their questions may be asked again.
         self.told.clear()
 
     def beside(self, other: Workload) -> None:
@@ -288,7 +290,7 @@ class Orders(AwaitedWorkload):
         self.outside.bank.tokens.update(other.outside.bank.tokens)
 
     def check_fenced(self, incarnation: int) -> None:
-        """See `Workload`.
+        """Check that the archive is fenced at this incarnation.
 
         Raises:
             Violation: I23.
@@ -298,13 +300,13 @@ class Orders(AwaitedWorkload):
             return  # a fork: its orders belong to the original
         if archive.fence.incarnation < incarnation:
             raise Violation(
-                "I23", f"restore orders of incarnation {incarnation} leave, and {archive.name} is not fenced"
+                "I23", f"restore commands of incarnation {incarnation} were sent, but {archive.name} is not fenced"
             )
 
     def begin(self, life: ParticipantLife) -> None:
         """Give the new member customers, and a human who answers its questions."""
         if life.visited:
-            return  # the life has become a member again, in another incarnation, and still has them
+            return  # the process has rejoined after a rollback, and its users are still running
         life.visited = True
         life.later(self._human.below(LOOK_NS), self._look, life, {})
         life.later(self._customers.below(self._pause_ns), self._customer, life)
@@ -313,10 +315,10 @@ class Orders(AwaitedWorkload):
         if self._settler is not None:
             self._settler.begin(life)
 
-    # --- outside input ------------------------------------------------------------------------------------------------
+    # --- external input -----------------------------------------------------------------------------------------------
 
     def _customer(self, life: ParticipantLife) -> None:
-        """Give the next order, repeat one that was not acknowledged, or now and then repeat one that was."""
+        """Submit a new order, retry an unacknowledged one, or occasionally repeat an acknowledged one."""
         waiting = self.waiting.setdefault(life.name, [])
         if self.switch.on and not waiting:
             number = self._numbers[life.name] = self._numbers.get(life.name, 0) + 1
@@ -332,7 +334,7 @@ class Orders(AwaitedWorkload):
             life.later(self._pause_ns, self._customer, life)
 
     def _stranger(self, life: ParticipantLife) -> None:
-        """The next order of a customer who gives no token, and does not come again."""
+        """Submit an order without an idempotency key, and never retry it."""
         if self.switch.on and life.member:
             name = f"{life.name}-stranger-{life.now}"
             life.run(self._give_once(life, name, self._strangers.pick(self._desks(life.name))), name="stranger")
@@ -343,7 +345,7 @@ class Orders(AwaitedWorkload):
             async with asyncio.timeout(3):
                 await life.give(desk, Order(1 + len(self.acknowledged), name), "")
         except (SnapshotError, TimeoutError):
-            return  # it may have been taken
+            return  # the outcome is unknown
         self.acknowledged[name] = (desk, [life.name])
 
     async def _give(self, life: ParticipantLife, home: str, token: str, desk: str, cents: int) -> None:
@@ -354,11 +356,11 @@ class Orders(AwaitedWorkload):
                 taken = await life.give(name, Order(cents, token), token)
         except (SnapshotError, TimeoutError) as error:
             # The desk has been renamed, so another agent has the order.
-            has_it = isinstance(error, Refused) and error.code == "token-conflict"
-            taken = Taken(MessageId(b""), 0, duplicate=True) if has_it and name != desk else None
+            is_conflict = isinstance(error, Refused) and error.code == "token-conflict"
+            taken = Taken(MessageId(b""), 0, duplicate=True) if is_conflict and name != desk else None
         if name != self.names.called_in(int(life.machine.incarnation), desk):
-            # The order named its desk by a name from before a rollback. If it was accepted afterwards, no agent has that name.
-            self.waiting[home] = [each for each in self.waiting[home] if each[0] != token]
+            # A rollback renamed the desk meanwhile. If the order was accepted afterwards, its target does not exist.
+            self.waiting[home] = [order for order in self.waiting[home] if order[0] != token]
         elif taken is not None:
             probe = life.cluster.probes.hit
             if taken.duplicate:
@@ -372,18 +374,18 @@ class Orders(AwaitedWorkload):
                 probe("input.known_here")
             probe("input.acknowledged")
             if self._customers.chance(7, 8):
-                self.waiting[home] = [each for each in self.waiting[home] if each[0] != token]
+                self.waiting[home] = [order for order in self.waiting[home] if order[0] != token]
         life.later(1 + self._customers.below(self._pause_ns), self._customer, life)
 
     # --- over the HTTP API --------------------------------------------------------------------------------------------
 
     def use_api(self, api: ApiWorld) -> None:
-        """More customers, and another human, use a `Client`."""
+        """Start more customers and another approver, who use a `Client`."""
         api.clients.again_and_again(lambda: self._order_by_client(api), 300 * MS)
         api.clients.again_and_again(lambda: self._answer_by_client(api), 2 * SECOND)
 
     async def _order_by_client(self, api: ApiWorld) -> None:
-        """Give an order with a token, and perhaps again by another client; or once, and let the client make the token."""
+        """Submit an order with an explicit idempotency key, possibly twice, or once with a client-generated key."""
         clients, random, losses = api.clients, api.clients.random, self._disks_lost
         home = random.pick(self._homes)
         desk, order = f"desk/{home}", Order(1, f"{home}-client-{clients.now}")
@@ -392,8 +394,8 @@ class Orders(AwaitedWorkload):
             try:
                 taken = await clients.any().ingest(name, order, token=token, timeout=random.pick((0.5, 5)))
             except SnapshotError:
-                continue  # it may have been taken
-            # The answer may have been on its way while its log was lost, or while the desk got another name.
+                continue  # the outcome is unknown
+            # Ignore the acknowledgement if a disk was lost or the desk was renamed while it was in flight.
             if losses == self._disks_lost and name == self.names.now(desk):
                 self.acknowledged[order.name] = (desk, list(api.connections.judge.logs.get(taken.id.hex(), ())))
 
@@ -401,38 +403,38 @@ class Orders(AwaitedWorkload):
         client, losses = api.clients.any(), self._disks_lost
         with suppress(SnapshotError):
             for question in (await client.questions(partial=api.clients.random.chance(1, 2), timeout=2))[:2]:
-                took = (await client.answer(question.token, "by client", timeout=2)).value
-                if took == "taken" and not self.options.own_ledgers and losses == self._disks_lost:
+                status = (await client.answer(question.token, "by client", timeout=2)).value
+                if status == "taken" and not self.options.own_ledgers and losses == self._disks_lost:
                     self.told.setdefault(question.question["order"], "by client")
 
     # --- the human ----------------------------------------------------------------------------------------------------
 
     def _look(self, life: ParticipantLife, seen: dict[str, int]) -> None:
-        """Answer questions after a while, now and then twice. Sometimes the human is away for long."""
+        """Answer open questions after a random, sometimes long delay, and occasionally twice."""
         for token, order in life.open_questions():
-            asked = seen.setdefault(token, life.now)
+            asked_at = seen.setdefault(token, life.now)
             patience = self._human.below(round(self._patience * SECOND) * 2)
-            if life.now - asked >= patience or not self.switch.on:
+            if life.now - asked_at >= patience or not self.switch.on:
                 seen[token] = life.now + SECOND
-                word = self._human.pick(("yes", "no"))
-                life.run(self._say(life, token, order, word), name="human")
+                answer = self._human.pick(("yes", "no"))
+                life.run(self._say(life, token, order, answer), name="human")
                 if self._human.chance(1, 6):
                     life.run(self._say(life, token, order, "twice"), name="human again")
         life.later(LOOK_NS, self._look, life, seen)
 
-    async def _say(self, life: ParticipantLife, token: str, order: str, word: str) -> None:
+    async def _say(self, life: ParticipantLife, token: str, order: str, answer: str) -> None:
         try:
             if self._settler is not None and self._human.chance(1, 2):
-                took = await answered_by_consulting(life, token, word)
+                status = await answered_by_consulting(life, token, answer)
             else:
-                took = await life.say(token, word)
+                status = await life.say(token, answer)
         except (Refused, SnapshotError):
             return
-        life.cluster.probes.hit(f"question.{took}")
-        if took == "taken" and not self._ways[life].asks_again:
-            self.told.setdefault(order, word)
+        life.cluster.probes.hit(f"question.{status}")
+        if status == "taken" and not self._ways[life].asks_again:
+            self.told.setdefault(order, answer)
 
-    # --- judging ------------------------------------------------------------------------------------------------------
+    # --- checks -------------------------------------------------------------------------------------------------------
 
     def judge(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
         """Check the orders in a cut.
@@ -460,11 +462,11 @@ class Orders(AwaitedWorkload):
         return self.outside.requests
 
     def share(self, participant: str) -> int:
-        """A fresh life adds nothing: orders that a till has placed count as its debt."""
+        """Return 0: a placed order counts negatively for its till, so the total starts and stays at zero."""
         return 0
 
     def held(self, fields: dict[str, Any]) -> int:
-        """Minus the orders that a till has placed, or plus those that a desk has received."""
+        """Return the till orders received minus those placed (`made` counts down)."""
         return int(fields.get("made", 0)) + int(fields.get("taken", 0))
 
     def carried(self, envelope: Envelope) -> int:

@@ -1,7 +1,7 @@
 """Workload `pipeline`: sources send numbers, and sinks check that each arrives once, in order and unchanged.
 
-Every participant has a source and a sink. A source sends to the sinks of its participant's targets. A sink identifies a source by
-its life (a number drawn at its start), so a source that starts again counts as a new one.
+Every participant has a source and a sink. A source sends to the sinks of its participant's targets. A sink identifies a
+source by its *life*, a random number chosen at its start, so a source that restarts with fresh state counts as new.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class Source(Agent, kind="source"):
 
     made = value(int, default=0)
     life = value(int, default=0)
-    """Drawn when the source starts with fresh state. A restored source keeps it, and continues its numbers."""
+    """Chosen when the source starts with fresh state. A restored source keeps it, and continues its sequence."""
     next = keyed(str, int)
 
     def __init__(
@@ -115,7 +115,7 @@ class Pipeline(Workload):
 
     @classmethod
     def says(cls, options: Options, targets: Mapping[str, tuple[str, ...]]) -> float:
-        """Each source sends so many parcels to each of its sinks."""
+        """Each source sends `Options.burst` parcels per tick to each of its sinks."""
         return options.burst
 
     def agents(self, participant: str) -> list[Agent]:
@@ -155,11 +155,11 @@ class Pipeline(Workload):
                 check_arrival(f"epoch {reader.manifest.epoch}, {agent}", reader.state(agent).fields)
 
     def share(self, participant: str) -> int:
-        """A fresh life adds nothing: parcels that a source has sent count as its debt."""
+        """Return 0: a sent parcel counts negatively for its source, so the total starts and stays at zero."""
         return 0
 
     def held(self, fields: dict[str, Any]) -> int:
-        """Minus the parcels that a source has sent, or plus those that a sink has received."""
+        """Return the parcels received minus those sent (`made` counts down)."""
         return int(fields.get("made", 0)) + int(fields.get("taken", 0))
 
     def carried(self, envelope: Envelope) -> int:

@@ -1,6 +1,7 @@
-"""Workload `ring`: counters pass a baton on. The counter that has it counts one.
+"""Workload `ring`: counter agents pass batons to each other, and count each pass.
 
-Each fresh life adds a baton. So a cluster that has lost members and got them back has several, and conservation says how many.
+Each counter that starts with fresh state adds one baton. The number of batons is the conserved total: every epoch must
+account for all of them, in agents or in flight.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Workload `rota`: that of `customers`, with watchmen who sleep. Each process has other schedules in their class (I61)."""
+"""Workload `rota`: extends `customers` with sleeping `Watch` agents whose declared schedules change between releases.
+
+Each process (`life`) runs a random release. An agent must adopt the schedules of its current host's release (I61).
+"""
 
 from __future__ import annotations
 
@@ -22,16 +25,16 @@ _CAUGHT_UP_NS: Final = 10 * SECOND
 
 
 class Watch(Teller, kind="watch"):
-    """The first release has no schedule. Those of the others never come within a run, so that it ends."""
+    """The release without schedules. Those of the subclasses never fire within a run, so that the run can go idle."""
 
     days: ClassVar[list[tuple[str, int]]] = []
-    """What the oracle expects: key and period."""
+    """The expected schedules, as (key, period in days)."""
 
     @handler
     def on_once(self, ctx: Context, once: Once) -> None:  # type: ignore[override]
-        """No message is handled with the schedules of other code."""
+        """Check that the agent has its own release's schedules before it handles a message."""
         del once
-        host = next(each for each in self.life.hosts if each.id == self.id)
+        host = next(hosted for hosted in self.life.hosts if hosted.id == self.id)
         self._workload.judged.expect(_days(host) == self.days, f"{self.id} works with schedules {_days(host)}", "I61")
         ctx.emit("receipts", ctx.message_id.hex())
 
@@ -48,12 +51,12 @@ class _Weekly(Watch, kind="watch"):
 
 
 def _days(host: AgentHost) -> list[tuple[str, int]]:
-    timers = (each[2].timer for each in host.timers)
-    return sorted((each.key, int(each.schedule[0]) // _DAY_NS) for each in timers if each and each.schedule)
+    timers = (entry[2].timer for entry in host.timers)
+    return sorted((timer.key, int(timer.schedule[0]) // _DAY_NS) for timer in timers if timer and timer.schedule)
 
 
 class Rota(Customers):
-    """The workload."""
+    """The `customers` workload, plus `Watch` agents in three releases."""
 
     hosted: ClassVar[tuple[type[Agent], ...]] = (*Customers.hosted, Watch)
 
@@ -80,12 +83,12 @@ class Rota(Customers):
             life.run(self._give(life, self._random.pick(WATCHMEN)), name="input")
 
     def demand(self, cluster: SimulatedCluster) -> None:
-        """In the end each watchman has the schedules of its host's code, also if no message has woken it."""
+        """Check that every `Watch` agent eventually has its host's schedules, even if no message has woken it."""
         super().demand(cluster)
         world = cluster.world
         world.run(world.now + _CAUGHT_UP_NS, until=lambda: not self._behind(cluster))
         if behind := self._behind(cluster):
-            raise LivenessViolation("I61", f"these keep the schedules of other code: {behind}")
+            raise LivenessViolation("I61", f"these agents still have another release's schedules: {behind}")
 
     def _behind(self, cluster: SimulatedCluster) -> list[str]:
         return [

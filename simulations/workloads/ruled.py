@@ -1,4 +1,7 @@
-"""The workload `rules`: orders, whose receipts wait for a rule that is often broken or raises. Its oracle is for I53."""
+"""Workload `rules`: extends `orders` with a rule that gates the receipts, and that often fails or raises.
+
+An output may be delivered only after the rule has held in an epoch that contains it (invariant I53).
+"""
 
 from __future__ import annotations
 
@@ -25,24 +28,24 @@ if TYPE_CHECKING:
 
 
 class GuardedArchive(Archive):
-    """Takes only outputs that an epoch has in which the rule has held."""
+    """An archive that accepts only outputs from epochs in which the rule held."""
 
     def __init__(self, cluster: SimulatedCluster) -> None:
         super().__init__(cluster)
         self.cleared: set[str] = set()
-        """Their tokens. Never iterated."""
+        """The ids of those outputs. Never iterate over this set: its order is not deterministic."""
 
     def take(self, writer: FencingToken, outputs: Sequence[SinkOutput]) -> list[Receipt]:
-        """Raises `Violation`: I53."""
+        """Store the outputs. Raises `Violation` (I53) if the rule has not cleared one of them."""
         for output in outputs:
             if output.token not in self.cleared:
-                text = f"{writer} lets output {output.token} go, and the rule has held in no epoch that has it"
+                text = f"{writer} delivered output {output.token}, but the rule held in no epoch that contains it"
                 raise Violation("I53", text)
         return super().take(writer, outputs)
 
 
 class Ruled(Orders):
-    """Each participant has the rule. It holds in every epoch once the agents begin no new work."""
+    """Every participant declares the rule. Its verdict is random until agents stop starting work; then it holds."""
 
     def __init__(self, options: Options, targets: dict[str, tuple[str, ...]]) -> None:
         super().__init__(options, targets)
@@ -58,22 +61,23 @@ class Ruled(Orders):
     def _gate(self, cut: EpochView) -> bool:
         cluster = self.outside.cluster
         reader = EpochReader.open(cluster.store.meant, cut.number)
-        kept = cut.total(_orders)
-        if kept != (fresh := sum(_orders(agent, reader.state(agent).fields) for agent in reader.agents())):
-            self._wrong_sum = f"epoch {cut.number}: the rule's sum is {kept}, and the agents have {fresh}"
-        draw = stream(self.options.seed, f"verdict {cut.number // self._in_a_row}")
-        verdict = draw.pick(("held", "held", "broken", "raises")) if self.switch.on else "held"
+        incremental = cut.total(_orders)
+        recomputed = sum(_orders(agent, reader.state(agent).fields) for agent in reader.agents())
+        if incremental != recomputed:
+            self._wrong_sum = f"epoch {cut.number}: the rule's sum is {incremental}, and the agents have {recomputed}"
+        random = stream(self.options.seed, f"verdict {cut.number // self._in_a_row}")
+        verdict = random.pick(("held", "held", "broken", "raises")) if self.switch.on else "held"
         cluster.probes.hit(f"rule.{verdict}")
         if verdict == "raises":
             raise LookupError(cut.number)
         if verdict == "held":
             self._held.add(cut.number)
-            outputs = (each for agent in reader.agents() for each in reader.outputs(agent))
-            self._archive.cleared.update(output_token(cluster.identity, each.sink, each.id) for each in outputs)
+            outputs = (output for agent in reader.agents() for output in reader.outputs(agent))
+            self._archive.cleared.update(output_token(cluster.identity, output.sink, output.id) for output in outputs)
         return verdict == "held"
 
     def judge_end(self, cluster: SimulatedCluster) -> None:
-        """As for orders, so all receipts have left in the end. Also checks the rule's sums and its savepoint.
+        """Check that all receipts were delivered, as for `orders`, and check the rule's sums and savepoint.
 
         Raises:
             Violation: I53.

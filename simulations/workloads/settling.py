@@ -1,9 +1,11 @@
-"""An operator who decides about steps in doubt, when the cluster cannot find out whether they happened (`Options.settled`, with `orders`).
+"""A simulated operator who settles steps that are in doubt (`Options.settled`, in the `orders` workload).
 
-The operator asks the bank and passes the answer on, to the participant itself or through the coordinators' `Consult`. The answer
-"it did not happen" is passed on at once, because the bank then promises not to carry out requests that are on their way. The answer "it
-happened" stays true, and sometimes arrives late. A colleague may contradict it afterwards, which must have no effect. Processes may
-crash at any moment.
+The operator asks the bank and passes the outcome to the participant, directly or through the coordinators' `Consult`.
+"Did not happen" is passed on immediately, because the bank voids only the requests already in flight. "Happened" stays
+true, so it is sometimes delayed. A second operator may contradict it afterwards, which must have no effect. Processes
+may crash at any time.
+
+A `life` is one process instance, and a `token` is a step id or question id.
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ if TYPE_CHECKING:
 
 LOOK_NS: Final = 200 * MS
 LIES: Final = 3
-"""After one decision in so many a colleague contradicts it."""
+"""One in this many decisions is contradicted by a second operator."""
 
 
 class Settler:
@@ -44,7 +46,7 @@ class Settler:
         """Token -> result, for steps whose decision "it happened" was acknowledged."""
 
     def begin(self, life: ParticipantLife) -> None:
-        """Decide about the steps of a life."""
+        """Start polling a process for parked steps."""
         life.later(self._random.below(LOOK_NS), self._look, life, {})
 
     def _look(self, life: ParticipantLife, seen: dict[str, int]) -> None:
@@ -56,45 +58,45 @@ class Settler:
         life.later(LOOK_NS, self._look, life, seen)
 
     async def _settle(self, life: ParticipantLife, token: str) -> None:
-        found = self._orders.outside.bank.find(token, at=life.cluster.world.now)
-        if found is not None and self._random.chance(1, 2):
+        receipt = self._orders.outside.bank.find(token, at=life.cluster.world.now)
+        if receipt is not None and self._random.chance(1, 2):
             await asyncio.sleep(self._random.below(500 * MS) / SECOND)
-        if not await self._say(life, token, found) or found is None:
+        if not await self._say(life, token, receipt) or receipt is None:
             return
-        before = self._said.setdefault(token, found)
-        if before != found:
-            raise Violation("I19", f"step {token} was settled with {before}, and then with {found}")
+        before = self._said.setdefault(token, receipt)
+        if before != receipt:
+            raise Violation("I19", f"step {token} was settled with {before}, and then with {receipt}")
         if self._random.chance(1, LIES):
-            if await self._say(life, token, found + 1):
-                raise Violation("I29", f"step {token} was settled with {found}, and then with {found + 1}")
+            if await self._say(life, token, receipt + 1):
+                raise Violation("I29", f"step {token} was settled with {receipt}, and then with {receipt + 1}")
             life.cluster.probes.hit("operator.too_late")
 
     async def _say(self, life: ParticipantLife, token: str, result: int | None) -> bool:
-        """Pass a decision on. Returns whether it was accepted."""
+        """Settle a step with `result`, or as not having happened if that is None. Return whether it was accepted."""
         probe = life.cluster.probes.hit
         try:
             if self._random.chance(1, 2):
                 entry = await life.settle(token, DidNotHappen() if result is None else Happened(result))
-                counts = bool(
+                accepted = bool(
                     entry.state is State.RELEASED
                     if result is None
                     else entry.state is State.DONE and msgspec.msgpack.decode(entry.result) == result
                 )
             else:
                 how = DID_NOT_HAPPEN if result is None else HAPPENED
-                what = SettleEffect(token=token, how=how, result=msgspec.json.encode(result), by="operator")
-                counts = not (await life.consult(what)).code
+                request = SettleEffect(token=token, how=how, result=msgspec.json.encode(result), by="operator")
+                accepted = not (await life.consult(request)).code
         except (Refused, SnapshotError):
             return False
-        if counts:
+        if accepted:
             probe("operator.did_not_happen" if result is None else "operator.happened")
-        return counts
+        return accepted
 
 
-async def answered_by_consulting(life: ParticipantLife, token: str, word: str) -> str:
-    """Answer a question by way of the coordinators; as `ParticipantLife.say`."""
-    found: Consulted = await life.consult(AnswerQuestion(token=token, answer=msgspec.json.encode(word)))
-    if found.code:
-        return found.code
-    body: dict[str, Any] = msgspec.json.decode(found.body)
+async def answered_by_consulting(life: ParticipantLife, token: str, answer: str) -> str:
+    """Answer a question through the coordinators, and return the status as `ParticipantLife.say` does."""
+    response: Consulted = await life.consult(AnswerQuestion(token=token, answer=msgspec.json.encode(answer)))
+    if response.code:
+        return response.code
+    body: dict[str, Any] = msgspec.json.decode(response.body)
     return "duplicate" if body["duplicate"] else "taken"

@@ -1,7 +1,8 @@
-"""Workload `sub-agents`: as `cancels`, but a job books and waits inside steps, as an adapter's sub-agent does inside a tool.
+"""Workload `sub-agents`: like `cancels`, but a job books and waits in nested steps, like a sub-agent inside a tool.
 
-An adapter closes the transcript of a cancelled turn with what that run has seen. So a turn that is cancelled while it does
-not run must first come as far inside these steps as it had, or the model would forget a payment.
+A framework adapter completes a cancelled turn's transcript from what that execution has observed. A turn that is
+cancelled while it is not running must therefore first replay as far into its nested steps as it had got. Otherwise the
+model would forget a payment. A *lane* names a concurrent branch of a turn, and stays the same on replay.
 """
 
 from __future__ import annotations
@@ -29,11 +30,11 @@ if TYPE_CHECKING:
     from simulations.workloads.cancels import Work
 
 _NESTINGS = (("node",), ("tool",), ("node", "tool"), ("tool", "node", "tool"), ("act",), ("node", "act"))
-"""After a crash a node and a tool are called again. An act is a tool about which a person has to decide."""
+"""Step nestings, outermost first. After a crash a ``node`` or ``tool`` reruns, while an ``act`` needs an operator."""
 
 
 class Part:
-    """The function of a node or a tool, as `cleancut.adapters.turns.Work` is."""
+    """Wraps the body of an outer step, as `cleancut.adapters.turns.Work` does."""
 
     __cleancut_catches_up__ = True
 
@@ -44,12 +45,12 @@ class Part:
         return ()
 
     async def run(self, job: str) -> None:
-        del job  # it tells this step from those of other jobs
+        del job  # it only distinguishes this step from those of other jobs
         await self._inside()
 
 
 async def _call_again(_token: str) -> DidNotHappen:
-    """What a person would say of a tool whose effect ledger is lost. It has no effect of its own."""
+    """Resolve a tool whose effect ledger was lost, as an operator would: it has no effect of its own, so rerun it."""
     return DidNotHappen()
 
 
@@ -61,12 +62,12 @@ _HOW: dict[str, Any] = {
 
 
 class SubAgents(Cancels):
-    """The workload. Half of the jobs also insure, in a tool beside the one that books."""
+    """The workload. Half of the jobs also run an ``insure`` tool concurrently with the booking."""
 
     def connected(self, cluster: SimulatedCluster) -> None:
         super().connected(cluster)
         self._acting: dict[str, str] = {}
-        """By agent: the job whose newest run has not come to the end of an act that insures."""
+        """Agent -> the job whose latest execution has an unfinished ``insure`` step inside an ``act``."""
 
     def parked(self, life: ParticipantLife, turn: Parked) -> None:
         if turn.cause != "in-doubt":
@@ -89,7 +90,7 @@ class SubAgents(Cancels):
             if not names:
                 await innermost()
                 return
-            # Where records may be lost, a tool is not called again either. The model is told that its outcome is not known.
+            # If records may have been lost, a tool is not rerun either. The model is told that its outcome is unknown.
             run.in_doubt |= names[0] == "act" or (names[0] == "tool" and bool(cast("AgentHost", ctx.host).unheard))
             part = Part(lambda: inside(names[1:], lane, innermost))
             try:
@@ -101,7 +102,7 @@ class SubAgents(Cancels):
             ended(lane)
 
         def ended(lane: str) -> None:
-            """An adapter records with a step's result or error what was done inside it. A job fails only after it has booked."""
+            """Record what the job now knows, as an adapter does with a step's outcome. Jobs fail only after booking."""
             run.knows = run.knows if lane == "insures" else Booking.ENDED
             run.insures |= lane != "books"
 
@@ -120,15 +121,15 @@ class SubAgents(Cancels):
                 await _side_by_side(books, partial(inside, second, "insures", insure))
 
         self._acting.pop(ctx.self_id, None)
-        first, second = (_NESTINGS[each % len(_NESTINGS)] for each in ctx.message_id[2:4])
+        first, second = (_NESTINGS[byte % len(_NESTINGS)] for byte in ctx.message_id[2:4])
         if work.waits == "call" and first[-1] == "act":
-            # Nothing makes a cancelled act's call again after a rollback, so the aide's undone question would stay in its ledger.
+            # A cancelled act's call is not repeated after a rollback, so the aide's question would stay in its ledger.
             first = (*first[:-1], "tool")
         await inside(("node",) if ctx.message_id[5] % 3 == 0 else (), "both", tools)
 
 
 async def _side_by_side(*calls: Callable[[], Awaitable[None]]) -> None:
-    """An error waits for the other calls. Parking ends them at once, as in a framework."""
+    """Run calls concurrently, as a framework does: an error waits for the other calls, but parking does not."""
 
     async def ended(call: Callable[[], Awaitable[None]]) -> ConnectionError | None:
         try:

@@ -1,6 +1,7 @@
-"""Workload `undo`: users give jobs to desks, which pass them on, and undo, redo and copy all the while.
+"""Workload `undo`: users submit jobs to desk agents, which forward them, and concurrently undo, redo and copy state.
 
-`simulations.oracles.recovery.undo` judges it. All of a desk's fields and timers follow from the list of what it has seen.
+A desk's fields and timers can all be derived from its `seen` list, which lets `simulations.oracles.recovery.undo` check
+that an undo restored them consistently. A `life` is one process instance of a participant.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ _DONE_NS: Final = 120 * SECOND
 
 
 class Job(msgspec.Struct, frozen=True):
-    """Work for one desk after the other."""
+    """A job that is forwarded along `route`, by call or by send, optionally with a commit at each desk."""
 
     name: str
     route: tuple[str, ...] = ()
@@ -40,13 +41,13 @@ class Job(msgspec.Struct, frozen=True):
 
 
 class Desk(Agent, kind="desk", undo=4):
-    """Notes each job."""
+    """Records each job in several kinds of state field."""
 
     seen = value(list[str], default=[])
     places = keyed(str, int)
     last = value(str)
     restores = value(list[str], default=[])
-    """It is long, so that it is kept as edits, which need each change before them."""
+    """Large enough to be stored as deltas, each of which depends on all earlier changes."""
 
     def __init__(self, name: str, judge: UndoJudge) -> None:
         super().__init__(name)
@@ -61,7 +62,7 @@ class Desk(Agent, kind="desk", undo=4):
 
     @handler
     async def on_job(self, ctx: Context, job: Job) -> None:
-        """Note it, and pass it on."""
+        """Record the job, and forward it to the next desk."""
         if not ctx.committed:
             self.places[job.name], self.last = len(self.seen), job.name
             self.seen.append(job.name)
@@ -72,14 +73,14 @@ class Desk(Agent, kind="desk", undo=4):
                 await ctx.commit()
         following = Job(job.name + PASSED, job.route[1:], job.calls, job.commits)
         if job.route and job.calls:
-            with suppress(CallFailed):  # in a circle of calls, the request is handled later
+            with suppress(CallFailed):  # in a call cycle, the request is handled later
                 await ctx.call(job.route[0], following, timeout=None)
         elif job.route:
             ctx.send(job.route[0], following)
 
 
 class Undoing(WorkloadWithoutTotal):
-    """The workload: at each participant a user, two desks, and one for copies."""
+    """The workload: each participant has a user, two desks, and a third desk that receives copies."""
 
     messages: ClassVar[tuple[type, ...]] = (Job, Bill)
     outside_world: ClassVar[bool] = True
@@ -91,7 +92,7 @@ class Undoing(WorkloadWithoutTotal):
         self.forms = self._judge = UndoJudge(cancels=bool(self._random.chance(1, 4)))
         self._given: dict[str, list[str]] = {}
         self._payments = Payments(options.seed) if options.seed % 4 == 3 else None
-        """Every fourth world has payers in place of desks."""
+        """Every fourth seed uses `Payer` agents instead of desks."""
         self._count = 0
         self.brief = not options.history
         self._undid: dict[str, bool] = {}
@@ -103,7 +104,7 @@ class Undoing(WorkloadWithoutTotal):
     def agents(self, participant: str) -> list[Agent]:
         if self._payments is not None:
             return [Payer(participant, self._payments)]
-        return [Desk(participant + end, self._judge) for end in ("", "-aide", "-copy")]
+        return [Desk(participant + suffix, self._judge) for suffix in ("", "-aide", "-copy")]
 
     def begin(self, life: ParticipantLife) -> None:
         if not life.visited:
@@ -129,19 +130,19 @@ class Undoing(WorkloadWithoutTotal):
         self._asking.discard(life)
 
     def _draw(self, agent: str, token: str) -> tuple[str, object, str]:
-        random, given = self._random, self._given.setdefault(agent, [])
-        what = random.below(12) if given else 11
-        if what < 3:
+        random, submitted = self._random, self._given.setdefault(agent, [])
+        roll = random.below(12) if submitted else 11
+        if roll < 3:
             self._undid[agent] = True
-            return agent, Undo(random.pick(["", "", *given[-2:]])), token
-        if what < 6 and self._undid.pop(agent, False):
+            return agent, Undo(random.pick(["", "", *submitted[-2:]])), token
+        if roll < 6 and self._undid.pop(agent, False):
             return agent, Redo(), token
-        if what == 6:
-            return f"{agent}-copy", Copy(agent, given[-1]), token
-        others = [f"desk/{name}{end}" for name in names_of(self.options) for end in ("", "-aide", "-aide")]
-        route = tuple(each for each in dict.fromkeys(random.pick(others) for _ in range(2)) if each != agent)
+        if roll == 6:
+            return f"{agent}-copy", Copy(agent, submitted[-1]), token
+        others = [f"desk/{name}{suffix}" for name in names_of(self.options) for suffix in ("", "-aide", "-aide")]
+        route = tuple(desk for desk in dict.fromkeys(random.pick(others) for _ in range(2)) if desk != agent)
         token += ALARM * bool(random.chance(1, 4))
-        given.append(token)
+        submitted.append(token)
         self._judge.routes[token] = agent, *route
         return (
             agent,
@@ -150,15 +151,15 @@ class Undoing(WorkloadWithoutTotal):
         )
 
     def demand(self, cluster: SimulatedCluster) -> None:
-        """All turns and timers end. Raises `Violation`."""
+        """Wait for all turns and timers to finish, then check the final state. Raises `Violation`."""
 
-        def at_work() -> list[str]:
+        def busy() -> list[str]:
             hosts = [host for life in cluster.lives.values() for host in life.hosts]
             users = [f"the user of {life.name}" for life in cluster.lives.values() if life in self._asking]
             return users + [host.id for host in hosts if host.unhandled() or host.timers]
 
-        if not cluster.world.run(cluster.world.now + _DONE_NS, until=lambda: not at_work() and cluster.idle()):
-            raise LivenessViolation("I63", f"turns of {at_work()} do not end")
+        if not cluster.world.run(cluster.world.now + _DONE_NS, until=lambda: not busy() and cluster.idle()):
+            raise LivenessViolation("I63", f"turns of {busy()} do not end")
         if self._payments is not None:
             self._payments.check_end()
             return

@@ -77,7 +77,7 @@ class Payments:
             self._acknowledged.add(name)
 
     def check_end(self) -> None:
-        """All is quiet. Raises `Violation`."""
+        """Check, once the cluster is idle, that each bill was paid as often as ordered. Raises `Violation`."""
         for name, wanted in self._wanted.items():
             paid = len(self.paid.get(name, ()))
             if paid > wanted or (paid < wanted and name in self._acknowledged):

@@ -1,6 +1,8 @@
 """Workload `waiters`: turns that pay, wait in one of many ways for longer than `idle_after`, and pay again.
 
-People give the jobs, answer slowly and only once, and cancel some. `simulations.oracles.recovery.waiting` judges it.
+The agents go to sleep during the wait, and their turns are replayed when they wake. Users submit the jobs, answer each
+question slowly and only once, and cancel some jobs. `simulations.oracles.recovery.waiting` checks the results.
+A `life` is one process instance. A *zombie* is a process that was declared lost but is still running.
 """
 
 from __future__ import annotations
@@ -64,14 +66,14 @@ _JOBS_MAX: Final = 5
 
 
 class Job(msgspec.Struct, frozen=True):
-    """Waits in one of the `WAYS`."""
+    """A job that waits in one of the `WAYS`."""
 
     name: str
     way: str
 
 
 class Case(Agent, kind="case", sleeps_while_waiting=True):
-    """Does jobs."""
+    """Runs jobs, and may go to sleep while one of them waits."""
 
     ends = keyed(str, str)
     life: ParticipantLife
@@ -82,7 +84,7 @@ class Case(Agent, kind="case", sleeps_while_waiting=True):
 
     @handler
     async def on_job(self, ctx: Context, job: Job) -> str:
-        """What it writes before the wait must be undone when the turn is put away."""
+        """Pay, wait and pay again. Uncommitted writes from before the wait must be reverted if the agent sleeps."""
         if job.way == "nothing":
             return ""
         if not ctx.committed:
@@ -92,9 +94,9 @@ class Case(Agent, kind="case", sleeps_while_waiting=True):
                 await self._pay(ctx, f"before {job.name}")
             if job.way == "commit":
                 await ctx.commit()
-        self.ends[job.name] = end = await self._wait(ctx, job)
+        self.ends[job.name] = outcome = await self._wait(ctx, job)
         await self._pay(ctx, f"after {job.name}")
-        return end
+        return outcome
 
     async def _wait(self, ctx: Context, job: Job) -> str:
         name = job.name
@@ -151,7 +153,7 @@ class Case(Agent, kind="case", sleeps_while_waiting=True):
         try:
             await self._ask(name)
         except asyncio.CancelledError:
-            self._judged.require(host.away is None, f"{self.id} is put away inside a step that must not be repeated")
+            self._judged.require(host.away is None, f"{self.id} is suspended inside a step that must not be repeated")
             raise
 
     async def _pay(self, ctx: Context, what: str) -> None:
@@ -159,7 +161,7 @@ class Case(Agent, kind="case", sleeps_while_waiting=True):
 
     async def _charge(self, what: str, *, token: str) -> bool:
         life = self.life
-        # No effect ledger on a zombie's own disk can stop it, so this bank does.
+        # A zombie's local effect ledger cannot fence it, so the bank does.
         if life.ghost.superseded or life.machine.incarnation < life.cluster.oracles.history.incarnation:
             raise ConnectionError("the bank does not serve zombies")
         self._judged.charged(what, token)
@@ -170,14 +172,14 @@ class Case(Agent, kind="case", sleeps_while_waiting=True):
 
 
 class Folder(Case, kind="folder"):
-    """Has a turn of its own each time that it wakes."""
+    """A `Case` that runs an extra turn each time it wakes."""
 
     async def on_restored(self, ctx: Context, what: Restoration) -> None:
-        """It comes before the turn that was put away."""
+        """Run an empty turn before the suspended turn resumes."""
 
 
 class Waiters(Customers):
-    """The workload."""
+    """The workload: on-demand `Case` and `Folder` agents, and their users."""
 
     messages: ClassVar[tuple[type, ...]] = (Job,)
     kinds: ClassVar[tuple[type[Agent], ...]] = ()
@@ -189,11 +191,11 @@ class Waiters(Customers):
         self.judged = WaitingJudge(shared=self.shared)
         self.idle_after = log_uniform(self._random, 250 * MS, 600 * MS) / SECOND
         self._due: dict[str, int] = {}
-        """When people get round to each question."""
+        """Question text -> when a user will answer it."""
         self._jobs = self._answers = 0
 
     def agents(self, participant: str) -> list[Agent]:
-        """All are on demand."""
+        """Declare no agents: all are hosted on demand."""
         return []
 
     def take(self, agent: str) -> Agent:
@@ -201,11 +203,11 @@ class Waiters(Customers):
         return (Case if kind == Case.kind else Folder)(name, self)
 
     def sinks(self, life: ParticipantLife) -> list[Sink]:
-        """None is needed."""
+        """Return no sinks: the agents emit nothing."""
         return []
 
     def begin(self, life: ParticipantLife) -> None:
-        """People come to a process when it first becomes a member."""
+        """Start the users when a process first becomes a member."""
         if not life.visited and life.host is None:
             life.visited = True
             life.later(self._random.below(_LOOK_NS), self._visit, life, set())
@@ -221,18 +223,19 @@ class Waiters(Customers):
             due = self._due.setdefault(asked.question, now + random.below(3 * SECOND))
             wanted = not asked.question.startswith("nobody") and not self.judged.has_answer(life, asked.token)
             if wanted and now >= due and asked.token not in answering:
-                others = [each for each in life.cluster.lives.values() if each.member and self.shared]
-                at = random.pick([life, life, *others])
-                if at is life:
+                others = [peer for peer in life.cluster.lives.values() if peer.member and self.shared]
+                target = random.pick([life, life, *others])
+                if target is life:
                     answering.add(asked.token)
-                at.run(self._answer(at, asked, answering), name="person")
+                target.run(self._answer(target, asked, answering), name="person")
 
     async def _use(self, life: ParticipantLife, case: str) -> None:
         assert life.driver is not None, "it is a member"
-        asleep = [each.token for each in life.driver.sleepers.messages_of(case) if each.token]
+        asleep = [message.token for message in life.driver.sleepers.messages_of(case) if message.token]
         with suppress(SnapshotError):  # the participant leaves or ends
             if asleep and self._random.chance(1, 4):
-                self.judged.cancelled.add(name := self._random.pick(asleep))
+                name = self._random.pick(asleep)
+                self.judged.cancelled.add(name)
                 await life.driver.input.cancel(case, name)
                 life.cluster.probes.hit("waiting.cancelled")
             elif self._jobs < _JOBS_MAX:
@@ -244,7 +247,7 @@ class Waiters(Customers):
     async def _answer(self, life: ParticipantLife, asked: Question, answering: set[str]) -> None:
         self._answers += 1
         value = self._answers
-        with suppress(SnapshotError):  # if the question is still listed, the person comes again
+        with suppress(SnapshotError):  # if the question is still open, the next poll retries
             result = await life.participant.answer(asked.token, value)
             self.judged.answered(life, asked, value if result is AnswerResult.TAKEN else None)
         answering.discard(asked.token)

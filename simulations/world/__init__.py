@@ -1,1 +1,1 @@
-"""The base of a simulated cluster: time, random numbers, names, the network, the replicated log, and violations."""
+"""The simulator's foundations: virtual time, random streams, the network, the replicated log and storage."""

@@ -1,10 +1,10 @@
 """The event queue. Time is virtual, in integer nanoseconds, and a seed always gives the same order of events.
 
-* An event is a function with arguments at an instant. For two events at the same instant the components that scheduled them draw
-  the order, then the serial number decides. So every order of simultaneous events comes up in some seed.
-* A `Process` can crash, sleep and wake. Events of a dead process are dropped; events of a sleeping one wait, in order. A process
-  has a time of its own, which is never behind the world's, because work takes time.
-* There are no threads, no real clocks and no calls of the operating system. An exception ends the run.
+* An event is a function call scheduled for an instant. Ties are broken by a random number from the scheduling
+  component's stream, then by serial number. Every order of simultaneous events therefore occurs for some seed.
+* A `Process` can crash, be suspended and resume. Events of a dead process are dropped, and those of a suspended one are
+  queued in order. Each process has its own clock, which can run ahead of the world's because work takes time.
+* There are no threads, real clocks or system calls. An exception ends the run.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ SECOND: Final = 1_000_000_000
 
 
 class StepsExhausted(Exception):
-    """The run took more events than allowed: something loops for ever."""
+    """The run exceeded its event limit, which suggests an infinite loop."""
 
 
 class World:
@@ -34,7 +34,7 @@ class World:
         self.now = 0
         """Nanoseconds since the world began."""
         self.steps = 0
-        """Events carried out."""
+        """Number of events executed so far."""
         self.trace = trace
         self.steps_max = steps_max
         self._queue: list[tuple[int, int, int, Callable[..., Any], tuple[Any, ...]]] = []
@@ -56,19 +56,21 @@ class World:
         heappush(self._queue, (when, random.tie(), serial, action, arguments))
 
     def after(self, delay: int, random: Prng, action: Callable[..., Any], *arguments: Any) -> None:  # noqa: ANN401 - the action's own
-        """Schedule as `at`, so many nanoseconds from now."""
+        """Like `at`, but `delay` nanoseconds from now."""
         self._serial = serial = self._serial + 1
         now = self.now
         heappush(self._queue, (now + delay if delay > 0 else now, random.tie(), serial, action, arguments))
 
     def leap(self, to: int) -> None:
-        """Go on at a later instant, as if all machines had slept. What was due until then comes at once, in its order."""
+        """Jump forward in time, as if all machines had been suspended. Overdue events then run at once, in order."""
         self.now, self._queue[:] = to, sorted(self._queue)  # a sorted list is a heap
         overdue = [event for event in self._queue if event[0] < to]
-        self._queue[: len(overdue)] = [(to, place, *event[2:]) for place, event in enumerate(overdue, -len(overdue))]
+        self._queue[: len(overdue)] = [
+            (to, position, *event[2:]) for position, event in enumerate(overdue, -len(overdue))
+        ]
 
     def run(self, end: int, until: Callable[[], bool] | None = None) -> bool:
-        """Carry out events.
+        """Execute events in time order.
 
         Args:
             end: Stop at this instant.
@@ -78,7 +80,7 @@ class World:
             Whether `until` held; without it, True.
 
         Raises:
-            StepsExhausted: `steps_max` is passed.
+            StepsExhausted: More than `steps_max` events have run.
         """
         queue = self._queue
         pop = heappop
@@ -110,7 +112,7 @@ class Timer:
         self.cancelled = True
 
     def fire(self) -> None:
-        """Call, unless it was cancelled."""
+        """Run the callback, unless the timer was cancelled."""
         if self.cancelled:
             return
         process = self._process
@@ -128,7 +130,7 @@ class Timer:
 
 
 class Process:
-    """One life of a process. It dies once, and may sleep and wake before that."""
+    """One process instance, from start to exit. It can be suspended and resumed; a restart is a new instance."""
 
     def __init__(self, world: World, random: Prng, name: str) -> None:
         self.world = world
@@ -155,13 +157,13 @@ class Process:
         action(*arguments)
 
     def call_at(self, at: int, callback: Callable[[], None]) -> Timer:
-        """A timer of this process."""
+        """Schedule `callback` in this process at time `at`, and return a cancellable timer."""
         timer = Timer(self, callback)
         self.world.at(at, self.random, timer.fire)
         return timer
 
     def later(self, delay: int, action: Callable[..., None], *arguments: Any) -> None:  # noqa: ANN401 - the action's own
-        """Schedule an action after a while of the process's own time."""
+        """Schedule an action `delay` nanoseconds after the process's own time."""
         self.world.at(self.now + delay, self.random, self.enter, action, *arguments)
 
     def suspend(self) -> None:
@@ -176,7 +178,7 @@ class Process:
             self.enter(action, *arguments)
 
     def is_gone(self) -> bool:
-        """Whether the process has died meanwhile. A method, because a type checker assumes that an attribute has not changed."""
+        """Whether the process is dead. Unlike `alive`, type checkers do not narrow this after an earlier check."""
         return not self.alive
 
     def die(self) -> None:

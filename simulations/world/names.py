@@ -1,8 +1,8 @@
-"""Names of agents in worlds where an operator renames some in a rollback.
+"""Tracks agent names in runs where an operator renames agents during a rollback.
 
-An agent's *first* name is the one that it had at the start of the run; oracles identify its work by it. Programs that are started
-later may declare another name (`declare`). Other agents must use the name that is valid in the current incarnation (`began`). This
-module computes it from the renames that operators asked for, and does not ask the product.
+An agent's *first* name is its name at the start of the run, and oracles identify its work by it. A restarted program
+may declare a different name (`declare`). Senders must use the name that is valid in the current incarnation (`began`).
+This module computes that name from the operator's requests, independently of the product.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ def first_of(agent: str) -> str:
 
 
 class Names:
-    """The names of all agents of a run. Like the code of programs, they are no part of any state."""
+    """The names of all agents in a run. Like program code, they are not part of any snapshot."""
 
     def __init__(self) -> None:
         self._called: dict[str, str] = {}
@@ -38,11 +38,11 @@ class Names:
 
     def first_in(self, incarnation: int, name: str) -> str:
         """The first name of the agent that has this name in an incarnation."""
-        return next((first for first, now in self._books.get(incarnation, {}).items() if now == name), name)
+        return next((first for first, current in self._books.get(incarnation, {}).items() if current == name), name)
 
     def was_renamed(self, name: str) -> bool:
-        """Whether any incarnation has given this name, or taken it away."""
-        return any(name in book or name in book.values() for book in self._books.values())
+        """Whether any incarnation has renamed an agent from or to this name."""
+        return any(name in mapping or name in mapping.values() for mapping in self._books.values())
 
     def declared(self, first: str) -> str:
         """The name that a program declares if it is started now."""
@@ -55,16 +55,16 @@ class Names:
         return self._declared[first]
 
     def began(self, incarnation: int, base: int, renames: dict[str, str]) -> None:
-        """Note that an incarnation begins.
+        """Record the start of an incarnation and compute its agent names.
 
         Args:
             incarnation: The new incarnation.
             base: Incarnation of the epoch from which it begins.
             renames: Name in that epoch -> new name.
         """
-        kept = self._books.get(base, {})
-        firsts = {name: first for first, name in kept.items()}
-        book = dict(kept)
+        inherited = self._books.get(base, {})
+        firsts = {name: first for first, name in inherited.items()}
+        mapping = dict(inherited)
         for old, new in renames.items():
-            book[firsts.get(old, old)] = new
-        self._books[incarnation] = self._called = book
+            mapping[firsts.get(old, old)] = new
+        self._books[incarnation] = self._called = mapping

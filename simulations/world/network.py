@@ -1,12 +1,12 @@
-"""The network between participants: streams that break, or a broker that repeats, reorders and loses frames.
+"""The simulated network between participants: TCP-like streams, or a message broker.
 
-Streams: each direction has one connection, which the source opens. Frames arrive in order. If a connection is cut, perhaps in the
-middle of a frame, nothing after that point arrives. A partition holds frames back, as TCP does, and the connection breaks if it lasts
-too long. On a half-open connection frames vanish, until one of the ends notices.
+Streams: each direction has one connection, opened by the source. Frames arrive in order. When a connection is cut,
+possibly mid-frame, nothing after that point arrives. A partition holds frames back, as TCP does, and breaks the
+connection if it lasts too long. A half-open connection drops frames until one end notices.
 
-Broker: there are no connections. During some faults frames are repeated, reordered or lost.
+Broker: there are no connections, and faults can duplicate, reorder or lose frames.
 
-The network remembers frames. Faults send old ones again, or forge new ones from them.
+The network keeps past frames, so that faults can replay them or derive forged ones. A `life` is one process instance.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ class Pipe:
         self.target = target
         self.random = random
         self.connected: ParticipantLife | None = None
-        """The life whose connection this is."""
+        """The source process that holds the connection, or None while disconnected."""
         self.dialing = False
         self.generation = 0
         """Number of the connection. Frames of an earlier one may still arrive, up to `threshold`."""
@@ -76,7 +76,7 @@ class Pipe:
         self.duplicate = 0
         self.reorder = 0
         self.lose = 0
-        """Chances in 1,000."""
+        """Probabilities, per 1,000 frames, of duplication, reordering and loss."""
         self.old: deque[bytes] = deque(maxlen=REMEMBERED)
         """The newest frames."""
         self.first: deque[bytes] = deque(maxlen=REMEMBERED)
@@ -95,20 +95,20 @@ class Network:
         self._probes = probes
         self._pipes: dict[tuple[str, str], Pipe] = {}
         self.lives: dict[str, ParticipantLife] = {}
-        """Address -> life that listens there now."""
+        """Address -> the process currently listening there."""
         self.frames = 0
         self.zombies = 0
-        """Chances in 1,000 that old frames of a pipe arrive when one of its ends enters a topology."""
+        """Probability, per 1,000, that a pipe redelivers old frames when one of its ends enters a topology."""
         self.takeover_until = 0
-        """Until this instant they always do, also in a healed world: a broker may have kept them since before."""
+        """Until this time old frames are always redelivered, even after `heal`: a broker may have retained them."""
 
     def pipe(self, source: str, target: str) -> Pipe:
-        """The pipe from one participant to another; made at first use."""
-        found = self._pipes.get((source, target))
-        if found is None:
+        """Return the pipe from one participant to another, creating it on first use."""
+        pipe = self._pipes.get((source, target))
+        if pipe is None:
             random = stream(self._options.seed, f"network:{source}->{target}")
-            found = self._pipes[source, target] = Pipe(source, target, random)
-        return found
+            pipe = self._pipes[source, target] = Pipe(source, target, random)
+        return pipe
 
     def pipes(self) -> list[Pipe]:
         """All pipes that were ever used."""
@@ -117,7 +117,7 @@ class Network:
     # --- what a transport does ----------------------------------------------------------------------------------------
 
     def set_peers(self, life: ParticipantLife, peers: Mapping[str, str]) -> None:
-        """Connect a life to the participants to which it wants to send."""
+        """Connect a process to its peers, and disconnect it from former ones."""
         if self.zombies or self._world.now < self.takeover_until:
             self._late_frames(life.name)
         for peer in peers:
@@ -186,7 +186,7 @@ class Network:
         target.enter(target.frame_received, frame)
 
     def _late_frames(self, name: str) -> None:
-        """Deliver frames of earlier lives just when a new one begins, as a broker's queue or a slow path would."""
+        """Deliver frames of earlier processes just as a new one starts, as a broker's queue or a slow route would."""
         rate = 1000 if self._world.now < self.takeover_until else self.zombies
         for pipe in self.pipes():
             if name in (pipe.source, pipe.target) and pipe.random.chance(rate, 1000):
@@ -238,7 +238,7 @@ class Network:
             self._dial(pipe, life, 0)
 
     def died(self, life: ParticipantLife) -> None:
-        """A process has ended: its connections break at once, and connections of others to it after a round trip."""
+        """Break a dead process's outgoing connections now, and its incoming ones after the network latency."""
         for pipe in self.pipes():
             if pipe.connected is life:
                 pipe.connected = None
@@ -257,17 +257,17 @@ class Network:
     # --- faults -------------------------------------------------------------------------------------------------------
 
     def cut(self, one: str, other: str) -> bool:
-        """Break both directions, now or in the middle of the next frame. A random part of the frames on their way still arrives."""
-        found = False
+        """Break both directions, now or during the next frame. A random part of the in-flight frames still arrives."""
+        was_connected = False
         for pipe in (self.pipe(one, other), self.pipe(other, one)):
             if pipe.connected is not None:
-                found = True
+                was_connected = True
                 survivors = pipe.random.below(2 * (self._options.latency_ns + self._options.jitter_ns + pipe.slow))
                 if not self._options.broker and pipe.random.chance(1, 2):
                     pipe.cut_next = True
                     continue
                 self._break(pipe, "cut", survivors_ns=survivors)
-        return found
+        return was_connected
 
     def block(self, source: str, target: str) -> None:
         """Begin a partition in one direction."""
@@ -293,7 +293,7 @@ class Network:
             self._break(pipe, "timed out")
 
     def half_open(self, source: str, target: str, for_ns: int) -> bool:
-        """Let frames vanish, until after a while the connection is found dead."""
+        """Drop frames silently for `for_ns`, then break the connection."""
         pipe = self.pipe(source, target)
         if pipe.connected is None or self._options.broker:
             return False
@@ -311,16 +311,16 @@ class Network:
         return bool(old)
 
     def forge(self, source: str, target: str, count: int) -> bool:
-        """Deliver forged frames: genuine ones with a changed bit, a missing end or added bytes, written without the key."""
+        """Deliver frames forged without the key: genuine ones that are truncated, extended or have a flipped bit."""
         pipe = self.pipe(source, target)
         random = pipe.random
         old = list(pipe.old)
         for _ in range(count if old else 0):
             frame = bytearray(old[random.below(len(old))])
-            how = random.below(4)
-            if how == 0:
+            damage = random.below(4)
+            if damage == 0:
                 del frame[random.below(len(frame)) :]
-            elif how == 1:
+            elif damage == 1:
                 frame += bytes(1 + random.below(64))
             else:
                 position = random.below(len(frame))

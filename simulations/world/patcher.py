@@ -16,10 +16,10 @@ class Patcher:
         self._before: list[tuple[Any, str, Any]] = []
 
     def method(self, owner: Any, name: str, make: Callable[[Any], Any]) -> None:  # noqa: ANN401 - any class or module
-        """Put `make(original)` in place of an attribute.
+        """Replace an attribute with `make(original)`.
 
         Raises:
-            TypeError: The replacement does not accept all calls of the original. Then every run would fail, for a wrong reason.
+            TypeError: The replacement's signature is incompatible, which would fail every run for the wrong reason.
         """
         original = owner.__dict__[name]
         patched = make(original)
@@ -34,18 +34,18 @@ class Patcher:
         self._before.clear()
 
 
-def _check_takes(original: Any, patched: Any, what: str) -> None:  # noqa: ANN401 - whatever a class holds
+def _check_takes(original: Any, patched: Any, qualified_name: str) -> None:  # noqa: ANN401 - whatever a class holds
     """Check that the replacement accepts the original's calls, with and without optional arguments."""
     if not isfunction(original) or not isfunction(patched):
         return
     parameters = [
-        each
-        for each in signature(original).parameters.values()
-        if each.kind not in (each.VAR_POSITIONAL, each.VAR_KEYWORD)
+        parameter
+        for parameter in signature(original).parameters.values()
+        if parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
     ]
-    for given in (parameters, [each for each in parameters if each.default is each.empty]):
-        by_name = {each.name: None for each in given if each.kind is each.KEYWORD_ONLY}
+    for given in (parameters, [parameter for parameter in parameters if parameter.default is parameter.empty]):
+        by_name = {parameter.name: None for parameter in given if parameter.kind is parameter.KEYWORD_ONLY}
         try:
-            signature(patched).bind(*(None for each in given if each.name not in by_name), **by_name)
+            signature(patched).bind(*(None for parameter in given if parameter.name not in by_name), **by_name)
         except TypeError as error:
-            raise TypeError(f"{what} as planted does not take what it is given: {error}") from None
+            raise TypeError(f"the replacement for {qualified_name} has an incompatible signature: {error}") from None

@@ -1,7 +1,7 @@
-"""Named random streams. Each component of a world has its own, so removing one fault does not change the draws of others.
+"""Named random streams. Each component has its own, so removing one fault does not change the others' random choices.
 
-The generator is `simulations.components.raft.prng.Prng` (SplitMix64). It uses integers only and gives the same draws in every version of
-Python. Probabilities are integer ratios.
+The generator is `simulations.components.raft.prng.Prng` (SplitMix64). It uses only integers, and yields the same
+sequence on every Python version. Probabilities are integer ratios.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ def stream(seed: int, name: str) -> Prng:
 
 
 def log_uniform(random: Prng, low: int, high: int) -> int:
-    """An integer of `low` to `high` (both included), each doubling equally likely."""
+    """Return an integer from `low` to `high` inclusive, with each doubling of the range about equally likely."""
     assert 0 < low <= high, "bounds of a log-uniform draw"
     doublings = (high // low).bit_length()
     bound = min(high, low << random.below(doublings + 1))
@@ -39,11 +39,11 @@ def log_uniform(random: Prng, low: int, high: int) -> int:
 
 def shuffled(random: Prng, items: Sequence[_Item]) -> list[_Item]:
     """The items in random order (Fisher and Yates)."""
-    found = list(items)
-    for index in range(len(found) - 1, 0, -1):
+    result = list(items)
+    for index in range(len(result) - 1, 0, -1):
         other = random.below(index + 1)
-        found[index], found[other] = found[other], found[index]
-    return found
+        result[index], result[other] = result[other], result[index]
+    return result
 
 
 def sample(random: Prng, items: Sequence[_Item], count: int) -> list[_Item]:

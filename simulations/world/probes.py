@@ -1,7 +1,7 @@
-"""Probes: rare states that a sweep must reach, and points of the protocol at which faults can strike.
+"""Coverage probes, which count rare states, and failpoints, at which faults can be triggered.
 
-A probe is hit when its state is reached or its point is passed. A sweep adds up the hits of its seeds; a probe without hits was
-never tested.
+A probe is hit when its state is reached or its failpoint is passed. A sweep sums the hits over its seeds. A probe with
+no hits marks a state that was never tested.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 class Probes:
-    """Hits of one run."""
+    """The hit counts and armed failpoint actions of one run."""
 
     def __init__(self) -> None:
         self.hits: dict[str, int] = {}
@@ -32,7 +32,7 @@ class Probes:
         self._armed.clear()
 
     def point(self, name: str, who: str) -> None:
-        """Note that a component passes a point, and run the actions that are armed there."""
+        """Record that process `who` passes a failpoint, and run the actions that are due there."""
         count = self.hits[name] = self.hits.get(name, 0) + 1
         armed = self._armed.get(name)
         if armed:

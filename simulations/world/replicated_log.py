@@ -1,13 +1,12 @@
-"""The simulated replicated log, as coordinators see it: committed entries, and a leader that changes.
+"""A model of the Raft log as coordinators see it: committed entries and a changing leader.
 
-A proposal may be committed or lost, and its proposer may hear of it or not. It may be committed seconds later, under the next leader,
-and it may be committed twice. Every replica applies committed entries in order, each at its own pace.
+A proposal may be committed or lost, with or without a response to its proposer. It may be committed seconds later,
+under the next leader, or twice. Every replica applies committed entries in order, at its own pace.
 
-A new leader learns that it leads only after its replica has applied all entries that were committed before. A deposed leader learns
-of it late. A coordinator that does not lead may name another one that does not lead either. A replica that was away may get a snapshot
-instead of the entries.
+A new leader takes over only after applying all previously committed entries. A deposed leader finds out late. A
+follower may give a stale leader hint. A replica that was unavailable may receive a snapshot instead of entries.
 
-Every replica writes entries and votes to its journal and compacts it now and then. It passes the same points as the real one.
+Replicas pass the production failpoints for journal writes, votes and compaction. A `life` is one process instance.
 """
 
 from __future__ import annotations
@@ -51,11 +50,11 @@ class ReplicatedLog:
         self.isolated: dict[str, int] = {}
         """Coordinator -> number of partitions that cut it off from the others."""
         self.refuse = self.lose = self.silent = self.late = self.twice = 0
-        """Chances in 1,000."""
+        """Probabilities, per 1,000 proposals, of each failure mode."""
         self.lag = 0
         """Greatest extra time until a follower applies an entry, ns."""
         self.stale = 0
-        """Chances in 1,000 that a coordinator which does not lead names another one that may not lead either."""
+        """Probability, per 1,000, that a leader hint names a random coordinator."""
         self.wants_snapshot: set[str] = set()
         """Replicas whose missing entries the others have compacted. Only looked up, never iterated."""
         self._election_due = False
@@ -71,14 +70,14 @@ class ReplicatedLog:
         return up if 2 * len(up) > len(self.names) else []
 
     def look(self) -> None:
-        """Elect a leader after a while, if the change of who is reachable makes it necessary."""
+        """Schedule an election if there is no healthy leader."""
         leader = self.leader
         if (leader is None or not self.healthy(leader)) and not self._election_due:
             self._election_due = True
             self._world.after(ELECTION_NS + self._random.below(ELECTION_NS), self._random, self._elect, "")
 
     def depose(self) -> bool:
-        """Elect another leader although the present one is well. The old one does not learn of it at once."""
+        """Elect another leader although the current one is healthy. The old one finds out after a delay."""
         others = [life for life in self._majority() if life is not self.leader]
         if self.leader is None or not others:
             return False
@@ -137,11 +136,11 @@ class ReplicatedLog:
         world.after(self._travel(), random, self._append, text)
 
     def result_of(self, answer: str) -> Result:
-        """A replica's answer, decoded. Replicas with equal answers share one object, which nobody may change."""
-        found = self._results.get(answer)
-        if found is None:
-            found = self._results[answer] = parse_result(answer)
-        return found
+        """Decode a replica's response. The result is cached and shared, so callers must not modify it."""
+        result = self._results.get(answer)
+        if result is None:
+            result = self._results[answer] = parse_result(answer)
+        return result
 
     def _give_up_later(self, life: CoordinatorLife, identity: tuple[str, int]) -> None:
         """Tell the proposer that the outcome is unknown if it has had no answer by now, as the real `submit` does."""
@@ -169,7 +168,7 @@ class ReplicatedLog:
     def _append(self, text: str) -> None:
         if not self._majority():
             self._probes.hit("log.no_quorum")
-            return  # nobody leads who could commit it
+            return  # there is no quorum to commit it
         self.entries.append(text)
         self.commands.append(msgspec.json.decode(text))
         index = len(self.entries)
@@ -183,7 +182,7 @@ class ReplicatedLog:
             self._world.after(lag, self._random, life.enter, life.entries_arrived, index)
 
     def hint(self, life: CoordinatorLife) -> str:
-        """The coordinator that this one takes for the leader; "" for none."""
+        """Return the coordinator that this one believes to be the leader, or "" if it knows of none."""
         if self.isolated.get(life.name):
             return ""
         if self.stale and self._random.chance(self.stale, 1000):
@@ -214,7 +213,7 @@ class ReplicatedLog:
         self.look()
 
     def started(self, life: CoordinatorLife) -> None:
-        """A coordinator has started, perhaps again."""
+        """Register a started or restarted coordinator, and let it catch up."""
         self.lives[life.name] = life
         self._world.after(self._travel(), self._random, life.enter, life.apply_through, len(self.entries))
         if self.leader is not None and self.leader.alive and self.leader is not life:

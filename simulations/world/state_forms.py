@@ -1,4 +1,4 @@
-"""The forms in which the ghost log records an agent's state, so that the state in a store can be compared with it."""
+"""Canonical encodings ("forms") of agent state, which let oracles compare the true state with what an epoch stores."""
 
 from __future__ import annotations
 
@@ -25,16 +25,16 @@ _encode = msgspec.msgpack.encode
 
 
 class StateForms:
-    """Forms for workloads whose handlers do not await and whose states are plain."""
+    """Encodes state for workloads whose handlers never await and whose fields hold plain values."""
 
     def at_cut(self, host: AgentHost) -> bytes:
-        """The state of an agent now; empty if it is not known."""
+        """Encode an agent's current state. Empty bytes mean that it is unknown."""
         if host.carried is not None:
             return self.stored(carried_fields(host))
         return _encode(agent_fields(host.agent))
 
     def stored(self, fields: dict[str, Any]) -> bytes:
-        """The same form of a state that was read from a store."""
+        """Encode fields that were read from a store, for comparison with `at_cut`."""
         return _encode(
             {
                 name: sorted(value.items()) if isinstance(value, dict) else value
@@ -44,7 +44,7 @@ class StateForms:
 
 
 def carried_fields(host: AgentHost) -> dict[str, Any]:
-    """The fields that a host carries as bytes, in the plain Python that a reader of epochs gives."""
+    """Decode the fields of an agent whose host lacks a compatible class, as an epoch reader would."""
     assert host.carried is not None
     return {
         name: plain_field(host.id, name, field, None)
@@ -55,7 +55,7 @@ def carried_fields(host: AgentHost) -> dict[str, Any]:
 
 def agent_fields(agent: Any) -> dict[str, Any]:  # noqa: ANN401 - any agent
     """The saved fields of an agent in plain Python, as they are between two turns."""
-    found: dict[str, Any] = {}
+    fields: dict[str, Any] = {}
     for name in sorted(agent.__cleancut_fields__):
         try:
             value = getattr(agent, name)
@@ -65,16 +65,16 @@ def agent_fields(agent: Any) -> dict[str, Any]:  # noqa: ANN401 - any agent
             value = list(value.items())
             with suppress(TypeError):  # users' keys may have no order
                 value.sort()
-        found[name] = value
-    return found
+        fields[name] = value
+    return fields
 
 
 class AwaitingForms(StateForms):
-    """States of agents whose handlers await, also while a turn runs."""
+    """Encodes state for agents whose handlers await, so that a cut can occur in the middle of a turn."""
 
     def __init__(self) -> None:
         self.before: dict[AgentHost, bytes] = {}
-        """State before the newest turn."""
+        """Each agent's encoded state from before its latest turn."""
 
     def turn_begins(self, host: AgentHost) -> None:
         """Keep the state of an agent whose turn may still be running when a cut comes."""
@@ -87,9 +87,9 @@ class AwaitingForms(StateForms):
         commit = TurnScheduler.commit_so_far
 
         def followed(self_: TurnScheduler, host: AgentHost, *, progress: bool) -> None:
-            wanted = self.of(host.agent)
+            committed_state = self.of(host.agent)
             commit(self_, host, progress=progress)
-            self.before[host] = wanted
+            self.before[host] = committed_state
 
         TurnScheduler.commit_so_far = followed  # type: ignore[assignment, method-assign]
         try:
@@ -111,22 +111,22 @@ class AwaitingForms(StateForms):
         """The state of an agent between two turns; empty if only the agent's own code can read it."""
         if agent.__cleancut_captures__ or agent.serializer != "msgpack":
             return b""
-        found: dict[str, Any] = {}
+        fields: dict[str, Any] = {}
         for name, field in sorted(agent.__cleancut_fields__.items()):
             try:
                 value = agent._cc_cells[name].current if isinstance(field, WorkspaceField) else getattr(agent, name)  # noqa: SLF001 - its tree
             except AttributeError:
                 continue  # never set
-            found[name] = dict(value.items()) if isinstance(value, KeyedState) else value
+            fields[name] = dict(value.items()) if isinstance(value, KeyedState) else value
         try:
-            return _encode(_canonical(msgspec.msgpack.decode(_encode(found))))
+            return _encode(_canonical(msgspec.msgpack.decode(_encode(fields))))
         except (TypeError, ValueError, msgspec.MsgspecError):
             return b""
 
 
 @cache
 def _may_hold(agent: type[Agent]) -> bool:
-    """Whether a turn of it may be running between two events."""
+    """Whether a turn of this agent class can span more than one simulator event."""
     handlers = [*agent.__cleancut_handlers__.values()]
     functions = [handler.function for handler in handlers if not handler.never_awaits]
     if not handler_never_awaits(agent.on_start):

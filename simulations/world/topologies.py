@@ -25,7 +25,7 @@ def targets_of(options: Options) -> dict[str, tuple[str, ...]]:
     names = names_of(options)
     count = len(names)
     random = stream(options.seed, "topology")
-    found: dict[str, tuple[str, ...]] = {}
+    targets: dict[str, tuple[str, ...]] = {}
     for index, name in enumerate(names):
         others = [other for other in names if other != name]
         match options.topology:
@@ -46,6 +46,6 @@ def targets_of(options: Options) -> dict[str, tuple[str, ...]]:
                 # The last one has no channel. Its part of every cut is its state alone.
                 chosen = [other for other in others if names[-1] not in {name, other}]
             case _:
-                raise ValueError(f"there is no topology {options.topology!r}")
-        found[name] = tuple(sorted(other for other in chosen if other != name))
-    return found
+                raise ValueError(f"unknown topology {options.topology!r}")
+        targets[name] = tuple(sorted(other for other in chosen if other != name))
+    return targets

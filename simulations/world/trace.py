@@ -1,6 +1,6 @@
-"""The trace of a run: a rolling digest over all events, the last events in words, and all of them in a file if wanted.
+"""The event trace of a run: a rolling digest of all events, the most recent ones as text, and an optional full log.
 
-Columns of a trace line: virtual time in ms, who, what, details.
+Equal digests show that two runs were identical. Each line has: virtual time in ms, component, event kind, details.
 """
 
 from __future__ import annotations
@@ -20,33 +20,33 @@ _encode: Final = msgspec.msgpack.Encoder(enc_hook=bytes).encode
 
 
 class Trace:
-    """The notes of one run. A note is cheap, because it is put into words only when it is read."""
+    """The events of one run. Recording is cheap, because events are formatted only when they are read."""
 
     def __init__(self, file: TextIO | None = None) -> None:
         self.file = file
         self._digested = 0
-        """Number of notes that are in the digest already."""
+        """Number of events already included in the digest."""
         self._before: list[tuple[int, str, str, Any]] = []
-        """The last notes that are in the digest."""
+        """The most recent events that are already in the digest."""
         self._hasher = blake2b(digest_size=16)
         self._waiting: list[tuple[int, str, str, bytes]] = []
         self._details: list[Any] = []
-        """Details of the notes in `_waiting`."""
+        """Details of the events in `_waiting`."""
 
     @property
     def count(self) -> int:
-        """Number of notes so far."""
+        """Number of events so far."""
         return self._digested + len(self._waiting)
 
     def note(self, now: int, who: str, what: str, detail: Any = "", mark: bytes = b"") -> None:  # noqa: ANN401 - anything with a repr
-        """Note one event.
+        """Record one event. All arguments except `detail` are part of the digest.
 
         Args:
-            now: Instant.
-            who: Component.
-            what: Kind of event.
-            detail: Details for people. The object must not change afterwards.
-            mark: Bytes that distinguish this event from others of its kind. They are part of the digest, as are the first three.
+            now: The virtual time.
+            who: The component's name.
+            what: The kind of event.
+            detail: Human-readable details. It is formatted lazily, so it must not change afterwards.
+            mark: Bytes that distinguish this event from others of its kind.
         """
         waiting = self._waiting
         waiting.append((now, who, what, mark))
@@ -70,7 +70,7 @@ class Trace:
         return [(now, who, what, detail) for (now, who, what, _), detail in notes]
 
     def _flush(self) -> None:
-        """Add notes to the digest in blocks, each as one msgpack array: one at a time would double the cost of a note."""
+        """Hash the buffered events as one msgpack array. Hashing them individually would double their cost."""
         self._hasher.update(_encode(self._waiting))
         self._digested += len(self._waiting)
         self._before = [*self._before, *self._newest()][-LAST_EVENTS:]

@@ -20,6 +20,6 @@ class Violation(Exception):
 
 
 class LivenessViolation(Violation):
-    """Something that must happen in a healed world did not happen."""
+    """The cluster failed to make required progress after all faults had ended."""
 
     kind = "liveness"

@@ -77,7 +77,7 @@ def test_a_planted_bug_that_does_not_take_the_calls_is_named():
 
     for wrong in (lambda self: 0, lambda self, through: 0, lambda self, through, now, slow, more: 0):
         patcher = Patcher()
-        with pytest.raises(TypeError, match=r"Thing\.ack as planted does not take"):
+        with pytest.raises(TypeError, match=r"replacement for Thing\.ack has an incompatible signature"):
             patcher.method(Thing, "ack", lambda _, wrong=wrong: wrong)
     Patcher().method(Thing, "ack", lambda _: lambda *args, **more: 0)
 

@@ -1,1 +1,1 @@
-"""The HTTP API in a simulated cluster (`Options.api`): the product's routes and clients, and aiohttp, over connections in memory."""
+"""The HTTP API in a simulated cluster (`Options.api`): production routes and clients over in-memory connections."""

@@ -1,4 +1,4 @@
-"""Processes outside of the cluster that use its API. They never crash, and no partition keeps them from anybody."""
+"""External processes that use the cluster's API. They never crash, and partitions do not affect them."""
 
 from __future__ import annotations
 
@@ -44,14 +44,14 @@ class ClientProcess(Process):
             self.loop.fail(error)
 
     def again_and_again(self, visit: Callable[[], Coroutine[Any, Any, None]], pause_ns: int = SECOND) -> None:
-        """Begin this at drawn moments, with such a pause on average, for as long as there are faults."""
+        """Start `visit` at random intervals, `pause_ns` apart on average, until the fault phase ends."""
 
-        def come() -> None:
+        def start_next() -> None:
             if not self.cluster.healing:
                 self.run(visit())
-                self.later(1 + self.random.below(2 * pause_ns), come)
+                self.later(1 + self.random.below(2 * pause_ns), start_next)
 
-        self.later(_FIRST_NS + self.random.below(pause_ns), come)
+        self.later(_FIRST_NS + self.random.below(pause_ns), start_next)
 
 
 class Clients(ClientProcess):
@@ -69,17 +69,17 @@ class Clients(ClientProcess):
         )
 
     def any(self) -> Client:
-        """One of the clients. A host that is cut off cannot check a named token, so only one of them goes on using it."""
+        """Pick a client at random. A partitioned host cannot check named tokens, so only one client can use it."""
         return self.random.pick((self._straight, self._straight, *self._others))
 
     def incarnation(self) -> int:
-        """The incarnation that the ledger and every process are in; 0 during a rollback, or while somebody has missed one."""
+        """Return the incarnation shared by the ledger and all live processes, or 0 if they differ (in a rollback)."""
         cluster = self.cluster
         lives = (*cluster.lives.values(), *cluster.frozen, *cluster.fleet.beside)
         newest = cluster.oracles.history.incarnation
         return newest if all(life.ghost.incarnation == newest for life in lives if life.alive) else 0
 
     async def close(self) -> None:
-        """Hang up."""
+        """Close all clients."""
         for client in (self._straight, *self._others):
             await client.close()

@@ -1,8 +1,8 @@
-"""TCP connections in memory, as asyncio's transports. aiohttp's client and server run on them unchanged.
+"""In-memory TCP connections, implemented as asyncio transports. aiohttp's client and server run on them unchanged.
 
-Bytes arrive in order. While there are faults, any write may be the last of its connection: it is lost, or half of it arrives, and
-then both ends are reset, at once or after a long silence. So a request may break before or after it had its effect. A partition
-silences a connection in the same way, and the death of a process resets it.
+Bytes arrive in order. During the fault phase any write may break its connection: the write is lost or truncated, and
+both ends are reset, immediately or after a long silence. A request can therefore fail before or after it takes effect.
+A partition silences a connection in the same way, and a process crash resets it.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ _LOOPBACK: Final = ("127.0.0.1", 1)
 
 
 class End(asyncio.Transport):
-    """One end of a connection. Until it has a protocol, it also stands for the socket that a host has accepted."""
+    """One end of a connection. Until a protocol is attached, it also acts as the server's accepted socket."""
 
     peer: End
 
@@ -49,26 +49,26 @@ class End(asyncio.Transport):
         self.number = number
         self.serves = serves
         self.broken = False
-        """What is written here arrives no more."""
+        """If true, writes are silently dropped."""
         self._connections = connections
         self._protocol: Any = None
         self._inbox: deque[bytes | ConnectionError] = deque()
         """Empty bytes are the end of the stream."""
         self._paused = self._closing = False
         self._last = 0
-        """When its newest bytes arrive."""
+        """Arrival time of the latest write. Later writes arrive after it, which preserves order."""
         self._answered: Callable[[bytes], None] | None = None
         process.loop.when_dropped[self] = self._died
 
     # --- for asyncio's protocols --------------------------------------------------------------------------------------
 
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
-        """Give this protocol what has arrived, and all that follows."""
+        """Attach a protocol and deliver any buffered data to it."""
         self._protocol = protocol
         self.resume_reading()
 
     def recv(self, size: int, flags: int) -> bytes:
-        """A host peeks for the probes of a supervisor, and nobody sends those here."""
+        """Return no data. A host peeks at new sockets for health checks, which the simulator never sends."""
         return b""
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
@@ -86,7 +86,7 @@ class End(asyncio.Transport):
         return self._closing
 
     def close(self) -> None:
-        """End the connection, behind all that was written."""
+        """Close the connection. The peer sees EOF after all data written so far."""
         if not self._closing and not self.broken:
             self.send(b"")
         self._end(None)
@@ -94,27 +94,27 @@ class End(asyncio.Transport):
     abort = close
 
     def pause_reading(self) -> None:
-        """Keep what arrives."""
+        """Buffer incoming data."""
         self._paused = True
 
     def resume_reading(self) -> None:
-        """Deliver what was kept."""
+        """Deliver the buffered data."""
         self._paused = False
         if self._inbox:
             self.process.loop.call_soon(self._deliver)
 
-    # --- on the way ---------------------------------------------------------------------------------------------------
+    # --- delivery -----------------------------------------------------------------------------------------------------
 
-    def send(self, what: bytes | ConnectionError, after_ns: int = 0) -> None:
-        """Let something arrive at the other end."""
+    def send(self, item: bytes | ConnectionError, after_ns: int = 0) -> None:
+        """Schedule the arrival of data or an error at the peer."""
         connections, peer = self._connections, self.peer
         at = self._last = max(self._last + 1, self.process.now + connections.travel() + after_ns)
         self.process.world.at(
-            at, connections.random, peer.process.enter, peer.process.loop.call_soon, peer.arrived, what
+            at, connections.random, peer.process.enter, peer.process.loop.call_soon, peer.arrived, item
         )
 
     def reset(self, after_ns: int) -> None:
-        """Nothing more gets through in either direction, and both ends learn of it after a while."""
+        """Break both directions now, and notify both ends after `after_ns`."""
         for end in (self, self.peer):
             end.broken = True
             end.send(ConnectionResetError(errno.ECONNRESET, "Connection reset by peer"), after_ns)
@@ -124,20 +124,20 @@ class End(asyncio.Transport):
         if not self.broken:
             self.reset(0)
 
-    def arrived(self, what: bytes | ConnectionError) -> None:
-        """Something from the other end is here."""
-        if self.serves and isinstance(what, bytes) and not self._closing:
-            self._answered = self._connections.judge.arrived(self.process, what) or self._answered
-        self._inbox.append(what)
+    def arrived(self, item: bytes | ConnectionError) -> None:
+        """Receive data or an error from the peer. Incoming requests are also shown to the request oracle."""
+        if self.serves and isinstance(item, bytes) and not self._closing:
+            self._answered = self._connections.judge.arrived(self.process, item) or self._answered
+        self._inbox.append(item)
         self._deliver()
 
     def _deliver(self) -> None:
         while self._inbox and self._protocol is not None and not (self._paused or self._closing):
-            what = self._inbox.popleft()
-            if isinstance(what, ConnectionError):
-                self._end(what)
-            elif what:
-                self._protocol.data_received(what)
+            item = self._inbox.popleft()
+            if isinstance(item, ConnectionError):
+                self._end(item)
+            elif item:
+                self._protocol.data_received(item)
             elif not self._protocol.eof_received():
                 self._end(None)
 
@@ -150,31 +150,31 @@ class End(asyncio.Transport):
 
 
 class Connections:
-    """Makes the connections of one cluster, and breaks them."""
+    """Creates a cluster's HTTP connections and injects their faults."""
 
     def __init__(self, cluster: SimulatedCluster) -> None:
         self._cluster = cluster
         self.random = stream(cluster.options.seed, "http")
         self.judge = RequestJudge(cluster)
         self._breaks = self.random.pick((0, 30, 100, 200))
-        """Chances in 1,000 that a write is the last of its connection."""
+        """Probability, per 1,000, that a write breaks its connection."""
         self._number = 0
         self.connectors: list[Connector] = []
 
     def abandon(self) -> None:
-        """The run is over."""
+        """Discard all connectors at the end of the run."""
         for connector in self.connectors:
             connector.abandon()
 
     def travel(self) -> int:
-        """Time of some bytes on their way."""
+        """Return a random one-way latency in nanoseconds."""
         options = self._cluster.options
         return options.latency_ns + self.random.below(options.jitter_ns + 1)
 
     def carry(self, end: End, data: bytes) -> None:
-        """Bring bytes to the other end, or break the connection."""
+        """Deliver bytes to the peer, or break the connection."""
         cluster, random = self._cluster, self.random
-        spared = cluster.healing or any(getattr(each.process, "spared", False) for each in (end, end.peer))
+        spared = cluster.healing or any(getattr(side.process, "spared", False) for side in (end, end.peer))
         if self._are_apart(end.process, end.peer.process):
             cluster.probes.hit("http.partitioned")
             end.reset(log_uniform(random, 100 * MS, _SILENCE_NS_MAX))
@@ -187,10 +187,10 @@ class Connections:
             end.send(data)
 
     def _are_apart(self, one: Endpoint, other: Endpoint) -> bool:
-        """Clients outside reach everybody, also a host that the cluster has given up."""
+        """Whether a partition separates two processes. External clients reach everyone, even a host declared lost."""
         cluster = self._cluster
-        hosts = [each.place for each in (one, other) if isinstance(each, ParticipantLife)]
-        coordinators = [each.name for each in (one, other) if each.name in cluster.log.names]
+        hosts = [process.place for process in (one, other) if isinstance(process, ParticipantLife)]
+        coordinators = [process.name for process in (one, other) if process.name in cluster.log.names]
         if len(coordinators) == 2:
             return any(cluster.log.isolated.get(name) for name in coordinators)
         if len(hosts) + len(coordinators) < 2:
@@ -198,10 +198,10 @@ class Connections:
         return any(cluster.control_blocked(place, "".join(coordinators)) for place in hosts)
 
     async def connect(self, name: str) -> End:
-        """Connect the process whose code runs to the one that listens under this name.
+        """Connect the currently executing process to the server `name`. Across a partition, this hangs.
 
         Raises:
-            ConnectionRefusedError: None does.
+            ConnectionRefusedError: No such server is listening.
         """
         cluster = self._cluster
         client = cast("Endpoint", cluster.acting)
@@ -236,7 +236,7 @@ def _accept(server: ParticipantLife | CoordinatorLife, end: End) -> None:
 
 
 class _Handler(ResponseHandler):
-    """aiohttp closes connections in the order of a set, which must not depend on addresses."""
+    """Hashes by connection number: aiohttp closes connections in set order, which must be deterministic."""
 
     number = 0
 
@@ -245,10 +245,10 @@ class _Handler(ResponseHandler):
 
 
 class Connector(aiohttp.BaseConnector):
-    """Stands for ``aiohttp.TCPConnector``."""
+    """Replaces ``aiohttp.TCPConnector``."""
 
     def __init__(self, connections: Connections, **_: object) -> None:
-        super().__init__(limit=0)  # aiohttp draws the next of those who wait from the global generator
+        super().__init__(limit=0)  # with a limit, aiohttp would pick waiters using the global random generator
         self._connections = connections
         connections.connectors.append(self)
 
@@ -270,9 +270,9 @@ class Connector(aiohttp.BaseConnector):
         return handler
 
     def abandon(self) -> None:
-        """The run is over, so there is nothing left to close and nothing to warn of."""
+        """Mark the connector closed at the end of the run, so that aiohttp does not warn about it."""
         self._closed = True
 
 
 class ClientConnector(GradualConnector, Connector):
-    """Stands for a client's `NetworkConnector`, with the same limit on handshakes."""
+    """Replaces a client's `NetworkConnector`, with the same limit on concurrent handshakes."""

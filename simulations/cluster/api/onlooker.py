@@ -1,7 +1,7 @@
-"""Somebody who reads the API's views at any coordinator, and now and then gives an order that does no harm.
+"""A monitoring client that reads random API endpoints on any coordinator, and occasionally sends a harmless command.
 
-While there are faults any refusal will do, but no request may hang. At the end each view has to answer.
-`simulations.oracles.views` judges what they say.
+During the fault phase any error response is acceptable, but no request may hang. After it, every read endpoint must
+succeed (property P10). `simulations.oracles.views` checks the content of the responses.
 """
 
 from __future__ import annotations
@@ -32,10 +32,10 @@ _LAST_ATTEMPTS: Final = 5
 
 
 class Request(NamedTuple):
-    """One thing to ask for."""
+    """A request template, with the check for its response."""
 
     line: str
-    """Method and path. `Onlooker` fills in an agent, a recent input's token, the newest epoch, and two committed ones."""
+    """Method and path. Placeholders: an agent, a recent idempotency key, the newest epoch, two committed epochs."""
     judge: Callable[[ViewJudge, Any], None] | None = None
     body: dict[str, object] | None = None
     refusals: tuple[str, ...] = ()
@@ -110,7 +110,7 @@ _WITHOUT_RIGHT: Final = Request("GET /v1/whoami")
 
 
 class Onlooker(ClientProcess):
-    """Its connections are spared, so a request without an answer is the server's fault."""
+    """The monitoring client. Its connections get no faults, so a missing response is a server bug."""
 
     spared = True
 
@@ -119,7 +119,7 @@ class Onlooker(ClientProcess):
         self._tokens = tokens
 
     async def look(self) -> None:
-        """Ask for one thing."""
+        """Send one random request."""
         kinds = (
             VIEWS,
             VIEWS,
@@ -135,7 +135,7 @@ class Onlooker(ClientProcess):
             await self._ask(session, self.random.pick(self.random.pick(kinds)))
 
     def demand_views(self) -> None:
-        """At the end, all earlier requests have their answers, and each view can be read.
+        """Check, at the end of the run, that all earlier requests complete and every read endpoint works.
 
         Raises:
             Violation: P10.
@@ -148,7 +148,7 @@ class Onlooker(ClientProcess):
         stored = STORED if cluster.oracles.history.committed and not cluster.lost_threads else ()
         self.enter(self.run, self._read_all((*VIEWS, *LISTINGS, *stored, _EVENTS)))
         if not cluster.world.run(cluster.world.now + 2 * _ANSWER_SECONDS * SECOND, until=lambda: not self.unfinished):
-            raise LivenessViolation("P10", "the views are not read in a healed world")
+            raise LivenessViolation("P10", "API reads did not complete after all faults ended")
 
     async def _read_all(self, requests: tuple[Request, ...]) -> None:
         async def read(request: Request) -> None:
@@ -158,9 +158,9 @@ class Onlooker(ClientProcess):
                 if code in {"", *request.refusals} or (code in _DAMAGED and self.cluster.store.spoiled.meant):
                     return
                 await asyncio.sleep(1)
-            raise LivenessViolation("P10", f"{request.line} is refused in a healed world: {code}")
+            raise LivenessViolation("P10", f"{request.line} is refused after all faults ended: {code}")
 
-        # Side by side, because the cluster's own work meanwhile would cost more than the requests.
+        # Read concurrently: simulating the cluster's background work for longer would cost more than the requests.
         async with self._session() as session:
             await asyncio.gather(*map(read, requests))
         self.cluster.probes.hit("view.all_read")
@@ -184,7 +184,7 @@ class Onlooker(ClientProcess):
         )
 
     async def _ask(self, session: aiohttp.ClientSession, request: Request) -> str:
-        """Ask any coordinator, and judge the answer. Returns the code of a refusal, or ""."""
+        """Send a request to a random server and check the response. Return the error code, or "" on success."""
         cluster, line = self.cluster, self._filled(request.line)
         at_host = request is _OF_A_HOST and cluster.options.listens and cluster.workload.outside_world
         at_host &= not cluster.keys.separate  # then a host takes only tickets, which the customers' clients fetch

@@ -1,4 +1,4 @@
-"""A simulated coordinator's API: the product's `Service` and all its routes, around the parts that the coordinator has already."""
+"""A simulated coordinator's HTTP API: the production `Service` and routes, built on its existing ledger and driver."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ class _Group:
 
 
 class SimulatedService(Service):
-    """Only the start and the end are not the product's, since they open files and ports."""
+    """Overrides only startup and shutdown, because the production versions open files and ports."""
 
     def __init__(self, life: CoordinatorLife) -> None:
         cluster, self._life = life.cluster, life
@@ -90,7 +90,7 @@ class SimulatedService(Service):
         self._set_up = life.loop.create_task(self._runner.setup(), name="start of the API")
 
     def entry_applied(self, text: str, result: Result) -> None:
-        """Make events of an entry of the log."""
+        """Publish the API events for an applied log entry."""
         self._historian.applied(text, result, old=not self._caught_up)
         self.replica_changed()
 
@@ -108,7 +108,7 @@ class SimulatedService(Service):
             await self._life.loop.connect_accepted_socket(self._runner.server, end)
 
     async def stop(self) -> None:
-        """End in the same order as `Service`."""
+        """Shut the components down in the same sequence as `Service`."""
         self._ending = True
         self.events.close()
         self.driver.hub.end()

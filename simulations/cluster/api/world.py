@@ -1,4 +1,8 @@
-"""Puts the API into a simulated world, and gives its code the world's clocks, chance and connections."""
+"""Adds the HTTP API to a simulated cluster, and patches its code to use virtual time, randomness and connections.
+
+Two external processes call the API: `Clients` sends the workload's customer requests, and `Onlooker` reads the
+monitoring endpoints.
+"""
 
 from __future__ import annotations
 
@@ -64,11 +68,11 @@ _USERS_OF: Final = {
 }
 """Name -> the modules in which a run replaces it."""
 _END_NS: Final = 30 * SECOND
-"""Several times what a customer's visit may take."""
+"""Time allowed for outstanding customer requests at the end of a run: several times their timeouts."""
 
 
 class ApiWorld:
-    """What a world with `Options.api` has beside the cluster."""
+    """The HTTP connections and external clients of a run with `Options.api`."""
 
     def __init__(self, cluster: SimulatedCluster) -> None:
         self._cluster = cluster
@@ -77,20 +81,20 @@ class ApiWorld:
         self.onlooker = Onlooker(cluster, self.connections.judge.tokens)
 
     def boot(self) -> None:
-        """Let the customers and the onlooker come."""
+        """Start the workload's customers and the monitoring client."""
         self._cluster.workload.use_api(self)
         self.onlooker.again_and_again(self.onlooker.look, SECOND // 2)
 
     @staticmethod
     def service(life: CoordinatorLife) -> SimulatedService:
-        """The API of a coordinator that starts."""
+        """Create the API service for a starting coordinator."""
         return SimulatedService(life)
 
     def demand_answers(self) -> None:
-        """In the healed world, each request of a customer ends.
+        """Run the fault-free cluster until every customer request has completed.
 
         Raises:
-            LivenessViolation: P10.
+            LivenessViolation: A request hangs beyond its timeout (P10).
         """
         world, clients = self._cluster.world, self.clients
         if not world.run(world.now + _END_NS, until=lambda: not clients.unfinished):
@@ -98,7 +102,7 @@ class ApiWorld:
         clients.enter(clients.run, clients.close())
 
     def apply(self, stack: ExitStack) -> None:
-        """Replace what the API's code takes from the real world, until the stack is closed."""
+        """Patch the API's clocks, randomness and network access until `stack` is closed."""
         cluster = self._cluster
 
         def now() -> float:
@@ -107,7 +111,7 @@ class ApiWorld:
         def wall() -> int:
             return cluster.wall("" if cluster.acting is None else cluster.acting.place)
 
-        in_place = {
+        replacements = {
             "time": SimpleNamespace(monotonic=now, time_ns=wall, time=lambda: wall() / SECOND),
             "monotonic": lambda: cluster.world.now / SECOND,
             "time_ns": wall,
@@ -122,19 +126,19 @@ class ApiWorld:
             "_OPEN": set(),
         }
         # All are imported first, so that none of them keeps a replacement that it has imported by name.
-        for module, name in [(import_module(each), name) for name, users in _USERS_OF.items() for each in users]:
+        for module, name in [(import_module(path), name) for name, users in _USERS_OF.items() for path in users]:
             stack.callback(setattr, module, name, getattr(module, name))
-            setattr(module, name, in_place[name])
+            setattr(module, name, replacements[name])
         for throttled in map(logging.getLogger, ("cleancut.refusals.overload", "cleancut.refusals.outage")):
             stack.callback(setattr, throttled, "filters", throttled.filters)
-            throttled.filters = []  # its throttle goes by the wall clock
+            throttled.filters = []  # the rate limiter uses the real clock
         for logger in map(logging.getLogger, ("cleancut.api", "aiohttp.server")):
             logger.addFilter(self._no_defect)
             stack.callback(logger.removeFilter, self._no_defect)
         stack.callback(self.connections.abandon)
 
     def _no_defect(self, record: logging.LogRecord) -> bool:
-        """A server only logs what a handler raises. Here it ends the run, with its traceback."""
+        """Log filter that fails the run when a request handler raises. The server itself would only log the error."""
         error, process = record.exc_info and record.exc_info[1], cast("Endpoint | None", self._cluster.acting)
         if error and record.levelno >= logging.ERROR and process is not None and process.alive:
             process.loop.fail(error)
@@ -142,12 +146,12 @@ class ApiWorld:
 
 
 def _task(work: Coroutine[Any, Any, Any], *, loop: asyncio.AbstractEventLoop, **_: object) -> asyncio.Task[Any]:
-    """A task that the loop does not know would not be closed with it."""
+    """Create tasks through the loop, so that it can close them at the end of the run."""
     return loop.create_task(work)
 
 
 class _NumberedPosts(PlainPosts):
-    """A host closes its connections in the order of a set, which must not depend on addresses."""
+    """Hashes by connection number: a host closes connections in set order, which must be deterministic."""
 
     def __hash__(self) -> int:
         return cast("End", self.transport).number

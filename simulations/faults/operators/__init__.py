@@ -1,1 +1,1 @@
-"""Operators: they restore and fork clusters, and move, rename and give up agents."""
+"""Simulated operators, who restore and fork clusters, and move, rename and abandon agents."""

@@ -1,6 +1,8 @@
-"""The fault ``ask``: an operator asks for something in the instant in which a process passes a point of the protocol.
+"""The ``ask`` fault: an operator sends a request just as a process passes a failpoint, to provoke races.
 
-`Fault.other` is one of `REQUESTS`, or a wish of `simulations.faults.operators.operator`. `simulations.oracles.refusals` judges the answer.
+`Fault.other` is one of `REQUESTS`, which are sent directly, or of `WISHES`, which are goals that
+`simulations.faults.operators.operator` retries. `Fault.rate` is a random number that picks the request's arguments.
+`simulations.oracles.refusals` checks the response.
 """
 
 from __future__ import annotations
@@ -32,14 +34,14 @@ if TYPE_CHECKING:
     from simulations.oracles.refusals import Request
 
 ASKS_ONE_OF: Final = 2
-"""One of so many worlds with recovery and faults has such an operator."""
+"""One in this many runs with recovery and faults has these requests."""
 PATIENCE_NS: Final = 3 * SECOND
-"""Of a trigger: what the API gives one that does not wait for its epoch."""
+"""Timeout of an epoch trigger. The API uses the same for a request that does not wait for its epoch."""
 REQUESTS: Final = ("restore", "trigger", "abort", "pin", "unpin", "forget")
 WISHES: Final = ("move", "swap", "back", "wrong")
 _ENTRIES: Final = ("register", "mark-lost", "topology", "adopt", "suspend", "resume", "retire")
 ENTRY_POINTS: Final = tuple(f"entry.{kind}.{step}" for kind in _ENTRIES for step in ("proposed", "applied"))
-"""Points of entries that change who is there, or what is kept. The product has no failpoints at them."""
+"""Simulator-only failpoints at ledger entries that change membership or retention."""
 _COMES_AND_GOES: Final = ENTRY_POINTS[:6]
 _RACES: Final = (
     *(("seal.before_propose", "restore"),) * 4,
@@ -49,33 +51,33 @@ _RACES: Final = (
     ("rollback.before_propose", "restore"),
     ("rollback.applied", "trigger"),
 )
-"""Points with a request that depends on what is on its way there. A draw from all points would seldom bring them together."""
+"""(failpoint, request) pairs that race with each other. Uniform sampling would rarely produce them."""
 _CAUSES: Final = ("crash", "deploy", "give-up", "gone", "grow", "leave", "rename", "stop", "takeover")
-"""Faults by which a participant comes or goes."""
+"""Fault kinds that make a participant join or leave."""
 
 
 def add_asks(run: Run) -> None:
-    """Add requests at points of epochs and rollbacks, and at those of participants that come and go."""
+    """Add operator requests at the failpoints of epochs, rollbacks and membership changes."""
     from simulations.faults.points import POINTS, RECOVERY_POINTS
 
     options = run.options
     options.refusals = True
     if options.own_ledgers:
-        return  # the judges of steps cannot follow an agent that an operator takes away from its effect ledger
+        return  # the step oracles cannot follow an agent that is moved away from its effect ledger
     random = stream(options.seed, "asks")
-    anywhere = [
-        each for each in (*POINTS, *RECOVERY_POINTS, *ENTRY_POINTS) if not each.startswith(("journal.", "file."))
+    points = [
+        point for point in (*POINTS, *RECOVERY_POINTS, *ENTRY_POINTS) if not point.startswith(("journal.", "file."))
     ]
-    # Customers could not tell whom they mean while two agents swap their names.
-    wishes = [each for each in WISHES if options.elsewhere and (each, options.workload) != ("swap", "orders")]
-    anything = ("restore", "restore", "trigger", *REQUESTS, *wishes)
+    # During a name swap, it would be ambiguous which agent a customer's order is for.
+    goals = [goal for goal in WISHES if options.elsewhere and (goal, options.workload) != ("swap", "orders")]
+    requests = ("restore", "restore", "trigger", *REQUESTS, *goals)
     asks = [(random.between(SECOND // 2, options.faults_ns // 2), *random.pick(_RACES)) for _ in range(2)]
-    asks += [(random.below(options.faults_ns), random.pick(anywhere), random.pick(anything)) for _ in range(3)]
+    asks += [(random.below(options.faults_ns), random.pick(points), random.pick(requests)) for _ in range(3)]
     causes = [max(0, fault.at_ns - 1) for fault in run.faults if fault.kind in _CAUSES]
-    # At the start all participants come.
-    asks += [(at, random.pick(_COMES_AND_GOES), random.pick(anything)) for at in (0, *causes[:3])]
+    # Time 0 is included because all participants join at startup.
+    asks += [(at, random.pick(_COMES_AND_GOES), random.pick(requests)) for at in (0, *causes[:3])]
     run.faults += [
-        Fault(kind="ask", at_ns=at, point=point, other=what, rate=random.below(1000)) for at, point, what in asks
+        Fault(kind="ask", at_ns=at, point=point, other=request, rate=random.below(1000)) for at, point, request in asks
     ]
     run.faults.sort(key=lambda fault: (fault.at_ns, fault.kind))
 
@@ -92,11 +94,11 @@ def pass_entry_points(life: CoordinatorLife, event: Event, effects: tuple[Effect
 
 
 def ask(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
-    """Ask when the fault's point is passed, or now if it has none. It counts when the operator asks."""
+    """Send the request at the fault's failpoint, or now if it has none. The fault is counted when it is sent."""
     name = f"ask-{fault.at_ns}-{fault.rate}"
 
     def strike(who: str) -> None:
-        # A coordinator that passes the point is asked itself, also if another one leads by now.
+        # Ask the coordinator that passed the failpoint, even if it is no longer the leader.
         life = cluster.log.lives.get(who) or cluster.log.leader
         if cluster.healing or life is None or not life.alive:
             return
@@ -105,7 +107,7 @@ def ask(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
             cluster.operator.wants(Wish(kind=fault.other, variant=fault.rate))
         else:
             life.enter(life.feed, _request(cluster, fault, name))
-        cluster.operator.hurry(life)  # also renames and give-ups that have waited for this participant
+        cluster.operator.hurry(life)  # also retries the goals that were waiting for this participant
 
     if fault.other not in WISHES or cluster.options.elsewhere:
         if fault.other in ("restore", *WISHES) and fault.rate % 4:
@@ -121,7 +123,7 @@ def ask(cluster: SimulatedCluster, fault: Fault, injector: Injector) -> bool:
 
 
 def _mistype(cluster: SimulatedCluster, name: str) -> None:
-    """Ask for a restore with a wrong map. The leader reads the manifest for it, so it proposes the next restore without delay."""
+    """Request a restore with an invalid rename. This loads the manifest, so the next restore is proposed at once."""
     leader = cluster.log.leader
     if leader is not None:
         request = RestoreRequested(

@@ -1,8 +1,8 @@
-"""Forks of a simulated cluster (`protocol.restore.forks`), judged by I37.
+"""Forks a simulated cluster (`protocol.restore.forks`) and checks that the fork is isolated (invariant I37).
 
-The product's own `make_fork` makes the fork in the middle of a run. The original goes on, and nothing in its store may change. When the run is
-over, the fork is run, with coordinators, participants and disks of its own, and without faults. Its agents must have what the ghost log knows
-of the cut (I26), its epochs must commit, and nothing of it may reach the original's bank or archive.
+The production `make_fork` creates the fork in the middle of a run, and must not change the original's store. After that
+run, the fork runs without faults, on its own coordinators, participants and disks. Its agents must match the ground
+truth (`ghost`) at the cut (I26), its epochs must commit, and it must not touch the original's external bank or archive.
 """
 
 from __future__ import annotations
@@ -45,19 +45,19 @@ AT_WORK_NS: Final = 2 * SECOND
 
 
 class Forked(NamedTuple):
-    """A fork, and what the ghost log knows of its first epoch."""
+    """A fork, and the ground truth about its first epoch."""
 
     fork: Fork
     objects: dict[str, bytes]
     started: StartedWith
     cuts: dict[tuple[int, int], GhostCut]
     total: int | None
-    """The workload's total in that epoch; None: I5 did not judge it."""
+    """The workload's conserved total in that epoch, or None if it was not checked (I5)."""
     identity: str = ""
-    """Set for a moment that was recorded elsewhere, of whose cut the ghost log knows nothing."""
+    """The original cluster's identity, if the epoch was recorded outside the simulator and has no ground truth."""
 
     def plant(self, cluster: SimulatedCluster) -> None:
-        """Tell the fork's judges about the epoch."""
+        """Initialize the fork's oracles with its first epoch."""
         history, epoch = cluster.oracles.history, self.fork.epoch
         manifest = self.objects[manifest_key(Epoch(epoch))]
         history.incarnation = self.fork.incarnation
@@ -70,15 +70,15 @@ class Forked(NamedTuple):
 
 
 def take_fork(cluster: SimulatedCluster) -> Forked | None:
-    """Fork the newest epoch that can be read; None: there is none.
+    """Fork the newest readable epoch. Return None if there is none.
 
     Raises:
         Violation: I37.
     """
-    there = cluster.operator.there()
-    if not there:
+    epochs = cluster.operator.there()
+    if not epochs:
         return None
-    epoch, source = there[-1], cluster.store.objects
+    epoch, source = epochs[-1], cluster.store.objects
     keys = ClusterKeys.from_secret(FORK_SECRET)
     target = OpenMemory(FORK_NAME)
     identity = ensure_format(target, FORK_NAME, mint=lambda: minted(cluster.options.seed, FORK_NAME))
@@ -91,12 +91,12 @@ def take_fork(cluster: SimulatedCluster) -> Forked | None:
         raise
     again = make_fork(source, epoch, cluster.keys, target, FORK_NAME, keys, identity=identity)
     if again.copied or again.fork != report.fork:
-        raise Violation("I37", f"epoch {epoch} is forked again, and {again.copied} objects are written anew")
+        raise Violation("I37", f"forking epoch {epoch} twice is not idempotent: {again.copied} objects were rewritten")
     if _fingerprint(cluster) != before:
         raise Violation("I37", f"a fork of epoch {epoch} has changed the original's store")
-    found = verify_epoch(target, epoch, keys)
-    if not found.ok:
-        raise Violation("I37", f"the fork of epoch {epoch} is not whole: {found.findings[0]}")
+    verification = verify_epoch(target, epoch, keys)
+    if not verification.ok:
+        raise Violation("I37", f"the fork of epoch {epoch} fails verification: {verification.findings[0]}")
     history, ghost = cluster.oracles.history, cluster.ghost
     started = history.started[epoch]
     names = target.keys()
@@ -129,7 +129,7 @@ def run_fork(cluster: SimulatedCluster) -> None:
     """Run a fork.
 
     Raises:
-        Violation: I37 and whatever the other judges say.
+        Violation: I37, or any other invariant.
     """
     forked = cluster.forked
     assert forked is not None, "a fork's run"
@@ -147,7 +147,7 @@ def run_fork(cluster: SimulatedCluster) -> None:
     demand_nothing_left(cluster)
     touched = cluster.workload.touched()
     if touched:
-        raise Violation("I37", f"a fork in dry-run reaches what is outside of it: {touched[0]}, of {len(touched)}")
+        raise Violation("I37", f"a dry-run fork had {len(touched)} external effects; the first: {touched[0]}")
     if not cluster.ghost.rollbacks.count:
-        raise Violation("I37", f"the fork of epoch {forked.fork.epoch} has not gone to it")
+        raise Violation("I37", f"the fork never restored its initial epoch {forked.fork.epoch}")
     cluster.probes.hit("fork.run")

@@ -1,4 +1,4 @@
-"""Wishes of an operator (`simulations.faults.operators.operator`), and the kinds of faults that cause them."""
+"""Goals of the simulated operator (`simulations.faults.operators.operator`), and the fault kinds that create them."""
 
 from __future__ import annotations
 
@@ -9,14 +9,18 @@ if TYPE_CHECKING:
     from coordinator.leader.events import RestoreRequested
 
 TAKING_ONLY: Final = ("gone", "grow", "move")
-"""Kinds that need participants that take agents of others."""
+"""Fault kinds that need participants which can take over other participants' agents."""
 ELSEWHERE_ONLY: Final = (*TAKING_ONLY, "give-up", "go-back", "rename", "swap", "wrong-restore")
-"""Kinds that only worlds have in which agents go elsewhere. They are drawn by themselves."""
+"""Fault kinds that need `Options.elsewhere` (agents can move or be renamed). They are generated separately."""
 
 
 @dataclass(kw_only=True)
 class Wish:
-    """Something that the operator wants."""
+    """A change that the operator keeps requesting until it is done.
+
+    `who` is the affected participant, `variant` a random number that picks the details, and `request` the pending
+    request, which was sent at `asked_at`.
+    """
 
     kind: str
     """``move``, ``spread``, ``swap``, ``rename``, ``give-up``, ``back``, ``wrong``."""

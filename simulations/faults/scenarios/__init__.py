@@ -1,1 +1,1 @@
-"""Named scenarios: failures that other systems had, as runs that must pass."""
+"""Named scenarios: failures known from other systems, reproduced as runs that must pass."""

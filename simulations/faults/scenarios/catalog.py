@@ -1,7 +1,7 @@
-"""Named scenarios: failures that other systems had, as runs that must pass here.
+"""Named scenarios: failures known from other systems, reproduced as runs that must pass.
 
-A scenario is a list of runs (`simulations.options.Run`) and a check of the cluster after each run (`simulations.faults.scenarios.checks`). All
-oracles judge these runs, too. The check adds what is special about the scenario.
+A scenario is a list of runs (`simulations.options.Run`) and a scenario-specific check
+(`simulations.faults.scenarios.checks`), which runs at the end of each fault phase. The usual oracles apply as well.
 """
 
 from __future__ import annotations
@@ -42,30 +42,30 @@ class Scenario:
 
 
 def play(scenario: Scenario) -> None:
-    """Carry out all runs of a scenario.
+    """Execute all runs of a scenario.
 
     Raises:
         Violation: An oracle or the check has found a violation.
     """
-    for each in scenario.runs:
+    for run in scenario.runs:
         plan = scenario.plan() if scenario.plan is not None else None
         if plan is not None:
-            plan.begin_run(each)
-        cluster = SimulatedCluster(each.options, Trace(), workload_of if plan is None else plan.workload)
+            plan.begin_run(run)
+        cluster = SimulatedCluster(run.options, Trace(), workload_of if plan is None else plan.workload)
         injector = Injector(cluster)
         try:
             with calm_collector(), cluster.surroundings():
-                _play(scenario, each, cluster, injector)
+                _play(scenario, run, cluster, injector)
         finally:
             cluster.workload.close()
             if plan is not None:
                 plan.end_run()
 
 
-def _play(scenario: Scenario, each: Run, cluster: SimulatedCluster, injector: Injector) -> None:
+def _play(scenario: Scenario, run: Run, cluster: SimulatedCluster, injector: Injector) -> None:
     cluster.boot()
-    injector.inject(each.faults)
-    cluster.world.run(each.options.faults_ns)
+    injector.inject(run.faults)
+    cluster.world.run(run.options.faults_ns)
     scenario.check(cluster, injector)
     cluster.heal()
     demand_all_members(cluster)
@@ -99,7 +99,7 @@ SCENARIOS: Final[dict[str, Scenario]] = {
         check=checks.silent,
     ),
     "D2": Scenario(
-        what="A handler awaits a call of ten minutes: epochs commit as if it did not, and hold its message as being handled.",
+        what="A handler awaits a ten-minute call: epochs still commit, and record its message as in progress.",
         runs=(
             Run(
                 options=_options(
@@ -112,7 +112,7 @@ SCENARIOS: Final[dict[str, Scenario]] = {
         plan=long_call_plan,
     ),
     "D3": Scenario(
-        what="Consumers are slower than what is sent to them: an epoch finishes in less than a second all the same.",
+        what="Consumers are slower than producers: an epoch still finishes in less than a second.",
         runs=(
             Run(
                 options=_options(
@@ -131,7 +131,7 @@ SCENARIOS: Final[dict[str, Scenario]] = {
         check=checks.slow_consumer,
     ),
     "D3-limit": Scenario(
-        what="The same flood on slow links with a small limit of recording: epochs abort by that name, memory stays flat.",
+        what="Overload on slow links with a small recording limit: epochs abort naming the limit; memory is bounded.",
         runs=(
             Run(
                 options=_options(
@@ -150,7 +150,7 @@ SCENARIOS: Final[dict[str, Scenario]] = {
         check=checks.recording_limit,
     ),
     "D6": Scenario(
-        what="The leader falls asleep with a cut in its hands, another one goes on, the first one wakes: one manifest each.",
+        what="The leader pauses while finishing an epoch and resumes after a failover: each epoch has one manifest.",
         runs=tuple(
             Run(
                 options=_options(60 + index, nodes=2, faults_ns=20 * SECOND, store_ns=60 * MS),
@@ -171,7 +171,7 @@ SCENARIOS: Final[dict[str, Scenario]] = {
         check=checks.sleeping_leader,
     ),
     "D7": Scenario(
-        what="A process dies at each point of the protocol in turn: every epoch ends, and none is half there.",
+        what="A process crashes at each failpoint in turn: every epoch commits or aborts, and none is partial.",
         runs=tuple(
             Run(
                 options=_options(
@@ -198,7 +198,7 @@ SCENARIOS: Final[dict[str, Scenario]] = {
         check=checks.leader_dies,
     ),
     "D14": Scenario(
-        what="One leaves, one joins, one comes back under its name: each epoch has the members of its start, none waits.",
+        what="Participants leave, crash and rejoin: each epoch keeps the members it started with, and none stalls.",
         runs=(
             Run(
                 options=_options(14, interval_ns=300 * MS, lease_ns=1500 * MS, store_ns=40 * MS, faults_ns=14 * SECOND),
@@ -226,7 +226,7 @@ SCENARIOS: Final[dict[str, Scenario]] = {
         check=checks.clock_jumps,
     ),
     "rot": Scenario(
-        what="What is uploaded rots before anybody has read it: those epochs abort in time, and no later one is held up.",
+        what="Uploads are corrupted before they are read: those epochs abort in time, and later ones are not delayed.",
         runs=(
             Run(
                 options=_options(90, interval_ns=400 * MS),
@@ -240,7 +240,7 @@ SCENARIOS: Final[dict[str, Scenario]] = {
         check=checks.rotten_uploads,
     ),
     "sealed": Scenario(
-        what="A leader dies between seal and manifest, and a part of that epoch rots: it is given up, whoever waits goes on.",
+        what="The leader dies between seal and manifest, and the epoch is damaged: it is abandoned; later ones commit.",
         runs=tuple(
             Run(
                 options=_options(95 + index, nodes=2, interval_ns=400 * MS, disk=disk, faults_ns=14 * SECOND),
@@ -260,7 +260,7 @@ SCENARIOS: Final[dict[str, Scenario]] = {
         check=checks.forsaken,
     ),
     "sealed-asleep": Scenario(
-        what="The same, but the leader only sleeps: when it wakes it has the right bytes, and the store takes them no more.",
+        what="A paused leader resumes after its sealed epoch was abandoned: the store rejects its manifest.",
         runs=tuple(
             Run(
                 options=_options(105 + index, nodes=2, interval_ns=400 * MS, disk=disk, faults_ns=24 * SECOND),
@@ -271,7 +271,7 @@ SCENARIOS: Final[dict[str, Scenario]] = {
         check=checks.forsaken_behind_a_sleeper,
     ),
     "sealed-awake": Scenario(
-        what="The leader that sleeps is back in time: its put comes before the next one has decided, and the epoch commits.",
+        what="A paused leader stores its manifest before its successor abandons the epoch: the epoch commits.",
         runs=(
             Run(
                 options=_options(107, interval_ns=400 * MS, faults_ns=16 * SECOND),

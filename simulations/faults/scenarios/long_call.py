@@ -1,4 +1,4 @@
-"""Agents of scenario D2: one awaits a language model's answer for ten minutes, and the others continue to send it messages."""
+"""Agents of scenario D2: one awaits a model response for ten minutes, while the others keep sending it messages."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""The simulated world outside of a cluster, which no rollback undoes: a bank, tools, a shared effect ledger."""
+"""Simulated external services, whose effects no rollback reverts: a bank, tools and a shared effect ledger."""

@@ -1,8 +1,10 @@
-"""A bank that charges orders and an archive that keeps receipts, both outside of the cluster: no rollback undoes them.
+"""Two external services whose effects no rollback reverts: a bank that charges orders, and an archive of receipts.
 
-A request arrives some time after it left, even if its caller has died meanwhile. The answer comes back if the caller still lives.
-The bank has two counters. The idempotent one makes one charge per token, however often the request comes. The other one
-charges at each request, and can be asked whether a token has been charged. The archive is a sink that refuses fenced writers.
+A request arrives after a delay, even if its caller has died meanwhile. The response is delivered only to a live caller.
+The bank has two endpoints. The idempotent one charges once per `token` (the step id). The other charges on every
+request, but can be queried by token. The archive is an output sink that rejects fenced writers.
+
+A `life` is one process instance of a participant.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ if TYPE_CHECKING:
 
 PAUSE_NS_MAX: Final = 400 * MS
 FAILS: Final = 24
-"""One request in so many fails before it has an effect, and another one in so many fails afterwards."""
+"""One in this many requests fails before taking effect, and equally many fail afterwards."""
 
 
 class Charge(NamedTuple):
@@ -46,11 +48,11 @@ class Charge(NamedTuple):
 
 
 class BankFailed(Exception):
-    """There was no answer, or a useless one: nobody knows whether the charge was made."""
+    """A request failed in a way that leaves its outcome unknown to the caller."""
 
 
 class Bank:
-    """Charges, in the order in which they were made."""
+    """Records charges, and detects double charges."""
 
     def __init__(self) -> None:
         self.charges: dict[str, Charge] = {}
@@ -58,16 +60,25 @@ class Bank:
         self.tokens: dict[str, Charge] = {}
         """Token -> its charge, for orders of all clusters that use the bank."""
         self.void: dict[str, int] = {}
-        """Token -> instant. Requests that left before it are not carried out any more, because the bank has said that they did not happen."""
+        """Token -> when the bank reported it as not charged. Requests sent before then are rejected on arrival."""
         self.repeated = 0
 
     def charge(
         self, order: str, cents: int, token: str, *, sent: int, at: int, forgiving: bool, anew: bool = False
     ) -> int:
-        """Make a charge. `anew`: who asks for it may have forgotten that it has.
+        """Charge an order and return its receipt number.
+
+        Args:
+            order: The order id.
+            cents: The amount.
+            token: The step id.
+            sent: When the request was sent.
+            at: When it arrived.
+            forgiving: Whether to deduplicate by token.
+            anew: Whether a second charge is acceptable, because the caller may have lost its record of the first.
 
         Raises:
-            Violation: I29.
+            Violation: The order is charged twice, or the token is reused for another order (I29).
         """
         before = self.tokens.get(token)
         if before is not None:
@@ -82,14 +93,15 @@ class Bank:
         if known is not None and not anew:
             raise Violation(
                 "I29",
-                f"order {order} is charged at {known.at / 1e6:.3f} ms as {known.token}, and at {at / 1e6:.3f} as {token}",
+                f"order {order} is charged at {known.at / 1e6:.3f} ms as {known.token}, "
+                f"and at {at / 1e6:.3f} as {token}",
             )
         result = int.from_bytes(blake3(f"{order} {cents}".encode()).digest(length=6), "big")
         charge = self.charges[order] = self.tokens[token] = Charge(order, cents, token, result, at)
         return charge.result
 
     def find(self, token: str, *, at: int) -> int | None:
-        """The receipt of a token's charge. None: there was no charge, and requests that are on their way will not be carried out."""
+        """Return the receipt of a token's charge. If there is none, void its in-flight requests and return None."""
         known = self.tokens.get(token)
         if known is not None:
             return known.result
@@ -142,20 +154,22 @@ class Outside:
         self.former_hosts = FormerHosts()
         self.former_writers = FormerWriters()
         self.there_ns = there_ns
-        """Longest time that a request is on its way; the same for its answer."""
+        """Maximum one-way latency."""
         self.requests: list[str] = []
-        """All requests that left, in words."""
+        """A description of every request sent."""
 
 
 class Ways:
-    """One life's connections to bank and archive."""
+    """One process's client for the bank and the archive."""
 
     def __init__(self, outside: Outside, life: ParticipantLife) -> None:
         self._outside = outside
         self._life = life
-        dice = [stream(life.cluster.options.seed, f"{name}:{life.name}:{life.number}") for name in ("outside", "doubt")]
-        # Chance is the network's, and no attribute of a client. Steps would compare it, and never know two clients as equal.
-        self._dice: Callable[[int], Prng] = dice.__getitem__
+        streams = [
+            stream(life.cluster.options.seed, f"{name}:{life.name}:{life.number}") for name in ("outside", "doubt")
+        ]
+        # Hide the generators in a callable. Steps compare their owner's attributes, so clients would never be equal.
+        self._dice: Callable[[int], Prng] = streams.__getitem__
 
     @property
     def _random(self) -> Prng:
@@ -166,11 +180,11 @@ class Ways:
         return self._dice(1)
 
     async def charge(self, order: str, cents: int, *, token: str) -> int:
-        """Charge at the idempotent counter."""
+        """Charge through the idempotent endpoint."""
         return int(await self._charge(order, cents, token, forgiving=True))
 
     async def charge_once(self, order: str, cents: int, *, token: str) -> int:
-        """Charge at the counter that charges at each request."""
+        """Charge through the non-idempotent endpoint."""
         if self._outside.cluster.options.own_ledgers:
             self._outside.former_hosts.charges(self._life, order)
         if self._outside.cluster.options.database:
@@ -178,7 +192,7 @@ class Ways:
         return int(await self._charge(order, cents, token, forgiving=False))
 
     async def find(self, token: str) -> int | DidNotHappen | InDoubt:
-        """Ask whether a charge was made. In worlds where an operator decides, the bank cannot always tell."""
+        """Resolve a step by asking whether it was charged. With `Options.settled`, the bank sometimes cannot say."""
         outside = self._outside
         self._life.cluster.probes.hit("effect.in_doubt")
         if outside.cluster.options.own_ledgers:
@@ -188,21 +202,21 @@ class Ways:
             return InDoubt("the bank is closed")
         while True:
             try:
-                found = await self.request(lambda: outside.bank.find(token, at=outside.cluster.world.now))
+                receipt = await self.request(lambda: outside.bank.find(token, at=outside.cluster.world.now))
             except BankFailed:
-                continue  # a resolver that cannot tell parks the turn
-            return DidNotHappen() if found is None else int(found)
+                continue  # retry, because a resolver that gives up would park the turn
+            return DidNotHappen() if receipt is None else int(receipt)
 
     async def _charge(self, order: str, cents: int, token: str, *, forgiving: bool) -> Any:  # noqa: ANN401 - the bank's answer
         outside, sent = self._outside, self._outside.cluster.world.now
 
         def arrive() -> int:
             repeated = outside.bank.repeated
-            # Another half may complete the pair after a rollback, and a desk whose ledger is lost with its disk cannot look up what it did.
+            # After a rollback the other half may complete a pair. Without its old ledger, the desk cannot know it paid.
             options = outside.cluster.options
-            anew = (options.losses or options.own_ledgers) and order.startswith("pair ")
+            allow_repeat = (options.losses or options.own_ledgers) and order.startswith("pair ")
             result = outside.bank.charge(
-                order, cents, token, sent=sent, at=outside.cluster.world.now, forgiving=forgiving, anew=anew
+                order, cents, token, sent=sent, at=outside.cluster.world.now, forgiving=forgiving, anew=allow_repeat
             )
             outside.cluster.trace.note(outside.cluster.world.now, "bank", "Charged", f"{order} {token}", order.encode())
             if outside.bank.repeated > repeated:
@@ -219,21 +233,21 @@ class Ways:
 
     async def archive(self, writer: FencingToken, outputs: Sequence[SinkOutput]) -> list[Receipt]:
         """See `Sink.deliver`."""
-        found: list[Receipt] = await self.request(lambda: self._outside.archive.take(writer, outputs))
-        return found
+        receipts: list[Receipt] = await self.request(lambda: self._outside.archive.take(writer, outputs))
+        return receipts
 
     @property
     def incarnation(self) -> int:
-        """Incarnation in which the life is."""
+        """The process's current incarnation."""
         return int(self._life.machine.incarnation)
 
     @property
     def asks_again(self) -> bool:
-        """Whether a new host lacks the answers that people have given, so that it may get others."""
+        """Whether an agent's new host lacks earlier answers, so that it asks again and may get different ones."""
         return self._outside.cluster.options.own_ledgers
 
     def pause(self) -> float:
-        """Some time, in seconds. After a rollback it is another one."""
+        """Return a random delay in seconds, which differs when a turn reruns after a rollback."""
         return self._random.below(PAUSE_NS_MAX) / SECOND
 
     def wall(self) -> int:
@@ -241,41 +255,41 @@ class Ways:
         return self._outside.cluster.wall(self._life.name)
 
     async def request(self, arrive: Callable[[], Any]) -> Any:  # noqa: ANN401 - whatever it gives
-        """Send a request to the outside and wait for the answer.
+        """Send a request to an external service and wait for the response.
 
         Args:
-            arrive: Carries the request out when it arrives, and returns the answer.
+            arrive: Executes the request on arrival, and returns the response.
 
         Raises:
-            BankFailed: No answer, or a useless one.
+            BankFailed: The request or its response was lost.
         """
         life, random = self._life, self._random
         self._outside.requests.append(f"a request of {life.name} at {life.now / 1e6:.3f} ms")
         answer: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
-        there = random.below(self._outside.there_ns)
-        life.world.at(life.now + there, random, self._arrived, arrive, answer)
-        found = await answer
-        if isinstance(found, Exception):
-            raise found
-        return found
+        latency_ns = random.below(self._outside.there_ns)
+        life.world.at(life.now + latency_ns, random, self._arrived, arrive, answer)
+        response = await answer
+        if isinstance(response, Exception):
+            raise response
+        return response
 
     def _arrived(self, arrive: Callable[[], Any], answer: asyncio.Future[Any]) -> None:
         life, random = self._life, self._random
         if life.cluster.forked is not None:
-            raise Violation("I37", f"a fork in dry-run reaches what is outside of it: {life.name}")
-        found: Any
+            raise Violation("I37", f"a dry-run fork sent an external request from {life.name}")
+        response: Any
         draw = random.below(FAILS) if not life.cluster.healing else FAILS
         try:
-            found = BankFailed("not reached") if draw == 0 else arrive()
+            response = BankFailed("not reached") if draw == 0 else arrive()
         except (SnapshotError, BankFailed) as error:
-            found = error
-        if draw == 1 and not isinstance(found, Exception):
-            found = BankFailed("no answer")
-        life.world.after(random.below(self._outside.there_ns), random, life.enter, _answer, answer, found)
+            response = error
+        if draw == 1 and not isinstance(response, Exception):
+            response = BankFailed("no answer")
+        life.world.after(random.below(self._outside.there_ns), random, life.enter, _answer, answer, response)
 
 
 class ArchiveSink:
-    """The `Sink` by which a life writes to the archive."""
+    """The `Sink` through which a process writes to the archive."""
 
     name = Archive.name
 
@@ -290,7 +304,7 @@ class ArchiveSink:
         return receipts
 
     async def raise_fence(self, incarnation: int) -> None:
-        """Does nothing: coordinators set the fence."""
+        """Not supported: the coordinators raise this fence, through `SinkFence`."""
         raise NotImplementedError
 
     async def close(self) -> None:
@@ -319,6 +333,6 @@ class SinkFence:
         self._cluster.workload.raise_fence(incarnation)
 
 
-def _answer(answer: asyncio.Future[Any], found: object) -> None:
+def _answer(answer: asyncio.Future[Any], response: object) -> None:
     if not answer.done():
-        answer.set_result(found)
+        answer.set_result(response)

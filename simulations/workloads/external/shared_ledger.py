@@ -1,7 +1,7 @@
-"""One effect ledger for all participants, outside of the cluster. An agent that moves to another host finds its effects there.
+"""An external effect ledger shared by all participants, so that an agent keeps its step records when it moves.
 
-It is the product's `EffectLedger` behind a network. A request takes time, and its answer may get lost although the request was
-carried out.
+It is the production `EffectLedger` behind a simulated network. Requests take time, and a response may be lost after its
+request took effect.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ if TYPE_CHECKING:
 
 
 class SharedEffects(RuledEffects):
-    """The ledger as one life asks it (`participant.effects.backend.EffectBackend`).
+    """One process's client for the shared ledger (a `participant.effects.backend.EffectBackend`).
 
     Args:
         ledger: The ledger of the run.
-        ways: The life's connections to the outside.
+        ways: The process's client for external services.
     """
 
     shared = True
@@ -48,23 +48,23 @@ class SharedEffects(RuledEffects):
 
     async def _decide(self, what: Operation, token: str, fence: FencingToken, rule: Rule) -> Claimed | Known:
         del what, token, fence
-        found: Claimed | Known = await self._asked(lambda: rule(self._ledger)[1])
-        return found
+        decision: Claimed | Known = await self._asked(lambda: rule(self._ledger)[1])
+        return decision
 
     def _now(self) -> int:
         return self._ways.wall()
 
     async def entry(self, token: str) -> Entry | None:
-        found: Entry | None = await self._asked(lambda: self._ledger.entries.get(token))
-        return found
+        entry: Entry | None = await self._asked(lambda: self._ledger.entries.get(token))
+        return entry
 
     async def entries(self, states: Collection[State] = (State.CLAIMED,)) -> list[Entry]:
-        found: list[Entry] = await self._asked(lambda: by_time(self._ledger.entries.values(), states))
-        return found
+        entries: list[Entry] = await self._asked(lambda: by_time(self._ledger.entries.values(), states))
+        return entries
 
     async def loose(self) -> list[Entry]:
-        found: list[Entry] = await self._asked(lambda: by_time(self._ledger.loose(), tuple(State)))
-        return found
+        entries: list[Entry] = await self._asked(lambda: by_time(self._ledger.loose(), tuple(State)))
+        return entries
 
     async def close_turn(self, tokens: Iterable[str], after: int, fence: FencingToken) -> None:
         closed = tuple(tokens)

@@ -1,12 +1,11 @@
-"""Tools that agents call outside of the cluster, and a log of all their effects. No rollback undoes it.
+"""External tools that agents call, and a log of their effects, which no rollback reverts.
 
-An effect has a *position*: the place in the agent's work to which it belongs. It consists of what the product's own tokens have
-(agent, input message, ordinal) and the *origin*: the fresh start from which the agent's state descends. An agent that begins
-with fresh state after a crash has a new origin, and may do its first work again. An agent that is restored keeps its origin
-(`Effects.descends` tells the log), so its positions stay the same, and the product must keep it from doing an effect twice.
+An effect is identified by its *position*: the agent, input message and ordinal, as in the product's step ids, plus the
+*origin*, the fresh start from which the agent's state descends. An agent that restarts with fresh state has a new
+origin and may repeat its work. A restored agent keeps its origin (`Effects.descends`), so the product must prevent it
+from repeating an effect.
 
-A tool is a service: a request is carried out some time after it left, even if its caller has died meanwhile. The answer comes
-back if the caller still lives.
+A request executes after a delay, even if its caller has died meanwhile. Only a live caller gets the response.
 """
 
 from __future__ import annotations
@@ -26,10 +25,10 @@ _TOKEN_BYTES: Final = 16
 
 
 class Position(NamedTuple):
-    """The place in an agent's work to which an effect belongs."""
+    """Identifies an effect within an agent's work."""
 
     origin: str
-    """Boot id of the life in which the agent began with a fresh state."""
+    """Boot id of the process in which the agent started with fresh state."""
     agent: str
     message: bytes
     """Id of the message that the turn handles."""
@@ -38,13 +37,13 @@ class Position(NamedTuple):
 
     @property
     def token(self) -> str:
-        """The same token for the same position."""
+        """A deterministic id derived from the position."""
         text = f"{self.origin}\0{self.agent}\0{self.message.hex()}\0{self.ordinal}"
         return blake3(text.encode()).hexdigest(length=_TOKEN_BYTES)
 
 
 class Effect(NamedTuple):
-    """One effect."""
+    """The record of one executed tool call."""
 
     position: Position
     argument: str
@@ -63,15 +62,15 @@ class Effects:
         self._origins: dict[str, str] = {}
 
     def origin(self, boot_id: str) -> str:
-        """Origin of the agents of a life."""
+        """Return the origin of the agents in the process with this boot id."""
         return self._origins.get(boot_id, boot_id)
 
     def descends(self, boot_id: str, origin: str) -> None:
-        """Say that the agents of this life were restored: their work continues from that origin."""
+        """Record that a process's agents were restored, and so keep this origin."""
         self._origins[boot_id] = origin
 
     def apply(self, position: Position, argument: str, at: int) -> int:
-        """Carry out an effect.
+        """Execute and record an effect.
 
         Returns:
             Its result.
@@ -93,15 +92,15 @@ class Effects:
 
 
 class Tools:
-    """The tools, as the agents of one life call them."""
+    """One process's client for the tools."""
 
     def __init__(self, effects: Effects, life: ParticipantLife, *, there_ns: int) -> None:
-        """Connect.
+        """Create the client.
 
         Args:
             effects: The log of effects.
-            life: Whose agents.
-            there_ns: Longest time that a request is on its way; the same for its answer.
+            life: The calling process.
+            there_ns: Maximum one-way latency.
         """
         self._effects = effects
         self._life = life
@@ -109,7 +108,7 @@ class Tools:
         self._random = stream(life.cluster.options.seed, f"tools:{life.name}:{life.number}")
 
     async def call(self, agent: str, message: bytes, ordinal: int, argument: str) -> tuple[str, int]:
-        """Have a tool do something.
+        """Call a tool.
 
         Returns:
             Token and result.
@@ -117,8 +116,8 @@ class Tools:
         life = self._life
         position = Position(self._effects.origin(life.boot_id), agent, message, ordinal)
         answer: asyncio.Future[int] = asyncio.get_running_loop().create_future()
-        there = self._random.below(self._there_ns)
-        life.world.at(life.now + there, self._random, self._arrived, position, argument, answer)
+        latency_ns = self._random.below(self._there_ns)
+        life.world.at(life.now + latency_ns, self._random, self._arrived, position, argument, answer)
         return position.token, await answer
 
     def _arrived(self, position: Position, argument: str, answer: asyncio.Future[int]) -> None:

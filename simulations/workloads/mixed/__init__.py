@@ -1,1 +1,1 @@
-"""The workload `mixed`: drawn handlers with all features of a turn together, and code that changes at a restart."""
+"""Workload `mixed`: randomly generated handlers that combine all turn features, with code changes across restarts."""

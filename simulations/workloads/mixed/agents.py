@@ -1,4 +1,8 @@
-"""The agents of the workload `mixed`, in each version of their code. Desks do jobs, and cashiers answer their calls."""
+"""The agents of the `mixed` workload, in each code version.
+
+A `Desk` runs jobs. Each job follows a generated plan (`simulations.workloads.mixed.plans`) of one or more rounds, with
+a commit between them. A `Cashier` answers the desks' calls. `life` is the process instance that hosts an agent.
+"""
 
 from __future__ import annotations
 
@@ -23,38 +27,38 @@ if TYPE_CHECKING:
 
 
 class Work(msgspec.Struct, frozen=True):
-    """A job. Its name draws its handler."""
+    """A job. Its name seeds the generation of its plan."""
 
     name: str
 
 
 class Later(msgspec.Struct, frozen=True):
-    """Sets the timer of a job."""
+    """Schedules a job with a timer."""
 
     name: str
 
 
 class Look(msgspec.Struct, frozen=True):
-    """A read."""
+    """A read-only query for a desk's balance."""
 
 
 class Ping(msgspec.Struct, frozen=True):
-    """Shows that a host works."""
+    """Checks that a host still handles messages."""
 
 
 class Cashier(Clerk, kind="clerk"):
-    """Also pays for its callers."""
+    """A clerk that also makes payments for its callers."""
 
     _workload: Mixed  # type: ignore[mutable-override]  # it is set once
 
     @handler
     async def on_bill(self, ctx: Context, bill: Bill) -> str:
-        """The key makes it one payment, also if the caller takes another way and asks again."""
+        """Pay a bill. The step key prevents a second payment, even if the caller's replay diverges and asks again."""
         return await ctx.step(self._workload.tools.bill, bill.what, key=bill.what, idempotent=True)
 
     @handler
     def on_ping(self, ctx: Context, ping: Ping) -> None:
-        """Tell the rollout."""
+        """Report to the rollout check that this host is responsive."""
         self._workload.code.pinged = True
 
 
@@ -63,9 +67,9 @@ class Auditor(Clerk, kind="auditor"):
 
 
 class Desk(Agent, kind="desk"):
-    """Does jobs."""
+    """Runs jobs, and records their outcomes for the oracle."""
 
-    # The judge counts the attempts. A job with a bug waits for new code.
+    # Effectively unlimited: the oracle counts attempts itself, and a buggy job must keep retrying until it is fixed.
     failure = Retry(attempts=1000, backoff=Backoff(first=0.3, factor=1))
     balance = value(int, default=0)
     """What its finished jobs have cost: euros in version 1, and cents in version 2."""
@@ -83,17 +87,17 @@ class Desk(Agent, kind="desk"):
 
     @handler(read_only=True)
     def on_look(self, ctx: Context, look: Look) -> int:
-        """Answer at once."""
+        """Return the balance without running a turn."""
         return self.balance
 
     @handler
     def on_later(self, ctx: Context, later: Later) -> None:
-        """After a rollback, this job may overtake others."""
+        """Schedule the job. After a rollback, it may overtake other jobs."""
         ctx.after(draw_plan(self._workload.options, later.name).timer, Work(later.name))
 
     @handler
     async def on_work(self, ctx: Context, work: Work) -> str:
-        """Run the rounds that are left, and tidy up after a cancellation as the manual advises."""
+        """Run the remaining rounds, and clean up after a cancellation as the manual recommends."""
         workload, judged, name = self._workload, self._workload.judged, work.name
         plan = draw_plan(workload.options, name)
         job = judged.job_begins(self.life, name, 0 if plan.has_bug else ctx.attempt, ", ".join(map(str, plan.rounds)))

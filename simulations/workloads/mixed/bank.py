@@ -1,4 +1,8 @@
-"""The world outside of the workload `mixed`: the tools of `same-way`, payments through objects, and services that are down or slow."""
+"""External services of the `mixed` workload: the `same-way` tools, plus failing or slow services and more payments.
+
+Several payments have identical arguments and differ only in the object that identifies the customer. They test that the
+product does not mistake one step for another. `what` names a payment, and `token` is its step id.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +26,7 @@ WITHOUT_RESOLVER: Final = ("bare", "debit")
 
 
 class Caller(NamedTuple):
-    """What a step's function knows beside its arguments."""
+    """Context that reaches a step function without being one of its recorded arguments."""
 
     bank: Bank
     asked: Asked
@@ -32,7 +36,7 @@ ASKED: Final[ContextVar[Caller]] = ContextVar("who has asked for this step")
 
 
 class Bank(Tools):
-    """Tells the judge who calls."""
+    """The tools, extended to report the origin of each call to the oracle."""
 
     def __init__(self, cluster: SimulatedCluster, judge: MixedJudge) -> None:
         super().__init__(cluster, judge)
@@ -40,7 +44,7 @@ class Bank(Tools):
         self._tried: set[str] = set()
 
     async def bare(self, what: str, given: str, may_fail: bool, token: str) -> str:  # noqa: FBT001 - a step's arguments
-        """A payment that has no resolver. It is never left in doubt by an error, only by the end of its process."""
+        """A payment with no resolver. It never raises, so only a process exit can leave it in doubt."""
         return await self.once(what, given, False, token)
 
     async def bill(self, what: str, token: str) -> str:
@@ -50,7 +54,7 @@ class Bank(Tools):
         return result
 
     async def service(self, what: str, comes_back: bool) -> None:  # noqa: FBT001 - a step's arguments
-        """It is down at its first request, or for good."""
+        """Fail the first request if `comes_back` is true, and every request otherwise."""
         self._begin(may_fail=False)
         was_tried = what in self._tried
         self._tried.add(what)
@@ -58,7 +62,7 @@ class Bank(Tools):
             raise Down(f"{what} is down")
 
     async def slow(self, what: str, seconds: float) -> None:
-        """It always takes as long."""
+        """Take exactly `seconds` on every call."""
         self._begin(may_fail=False)
         await asyncio.sleep(seconds)
 
@@ -74,7 +78,7 @@ class Card:
     what: str
 
     async def debit(self, cents: int, token: str) -> str:
-        """Only `self` says who pays."""
+        """Charge the customer, who is identified only by `self`."""
         return await ASKED.get().bank.once(self.what, "", False, token)
 
 
@@ -85,17 +89,17 @@ class Account:
         self.what = what
 
     async def debit(self, cents: int, token: str) -> str:
-        """Only `self` says who pays."""
+        """Charge the customer, who is identified only by `self`."""
         return await ASKED.get().bank.once(self.what, "", False, token)
 
 
 async def debit_card(card: Card, cents: int, token: str) -> str:
-    """Only `card` says who pays."""
+    """Charge the customer, who is identified only by the `card` argument."""
     return await card.debit(cents, token)
 
 
 def debit_of(account: Account) -> Callable[[int, str], Awaitable[str]]:
-    """A closure. Only what it holds says who pays."""
+    """Return a payment function whose customer is identified only by its closure."""
 
     async def debit(cents: int, token: str) -> str:
         return await account.debit(cents, token)
@@ -104,12 +108,12 @@ def debit_of(account: Account) -> Callable[[int, str], Awaitable[str]]:
 
 
 async def pay_fee(what: str, token: str) -> str:
-    """A payment whose function stays when its step is renamed."""
+    """A payment whose function is unchanged when its step is renamed."""
     return await ASKED.get().bank.once(what, "", False, token)
 
 
 def function_named(name: str) -> Callable[[str, str], Awaitable[str]]:
-    """A payment whose function has this name."""
+    """Return a payment function with the given name, to simulate renaming a function."""
 
     async def pay(what: str, token: str) -> str:
         return await pay_fee(what, token)

@@ -1,8 +1,8 @@
-"""Which code each process of the workload `mixed` runs, and the rollout that brings the new code to all in the end.
+"""Tracks which release each process (`life`) of the `mixed` workload runs, and completes the rollout at the end.
 
-A process that starts after `Options.change_ns` has the new code, whatever has ended the one before it. A stand-in has the
-code of its host. Code that cannot load agents is mended when the world is healed. A deploy that is taken back gives
-way to the old code until then.
+A process that starts after `Options.change_ns` runs the new release, however its predecessor exited. A recovery worker
+runs its host's release. A ``broken`` release, which cannot load agents, is fixed when the fault phase ends. A
+``taken-back`` release is reverted to the old one until then.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ RAISE_THE_VERSION: Final = frozenset({"version", "broken", "taken-back"})
 _TAKEN_BACK_NS: Final = 700 * MS
 """Long enough for the process whose end began the deploy to start again."""
 _GOES_ON_NS: Final = 20 * SECOND
-"""Several times what a takeover and a rollback take together."""
+"""Time in which healthy hosts must respond: several times the duration of a takeover plus a rollback."""
 _GRACE_NS: Final = 25 * SECOND
 """A process that has not left by then is killed, as by Kubernetes."""
 
 
 class Code:
-    """The code of one run."""
+    """The application releases of one run."""
 
     def __init__(self, cluster: SimulatedCluster) -> None:
         self._cluster = cluster
@@ -39,7 +39,7 @@ class Code:
         self.pinged = False
 
     def _newest(self) -> int:
-        """The release with which a process starts now. 0: the old one; 1: the new one; 2: the one that mends that."""
+        """Return the release for a process that starts now: 0 (old), 1 (new) or 2 (the fix for a broken one)."""
         cluster = self._cluster
         if self._change == "broken" and cluster.healing:
             return 2
@@ -48,7 +48,7 @@ class Code:
         return int(bool(self._change) and (cluster.healing or cluster.world.now >= cluster.options.change_ns))
 
     def starts(self, life: ParticipantLife) -> None:
-        """A process is made."""
+        """Assign a release to a new process."""
         self._releases[life] = self._newest() if life.host is None else self._releases[life.host]
         if self._releases[life]:
             self._cluster.probes.hit(f"mixed.new_{self._change}")
@@ -58,11 +58,11 @@ class Code:
         return bool(self._releases[life])
 
     def audits(self, life: ParticipantLife) -> bool:
-        """Whether its desks write to the new kind. Otherwise that kind is only hosted."""
+        """Whether this process's desks send messages to the new kind, rather than only hosting it."""
         return self._change == "kind" and self.is_new(life) and "audits" in self._cluster.options.features
 
     def kinds(self, life: ParticipantLife | None) -> tuple[type[Agent], ...]:
-        """The classes that all versions have, as this process has them. None: one that starts now."""
+        """Return the desk and cashier classes of a process. None stands for a process that starts now."""
         release = self._newest() if life is None else self._releases[life]
         if release and self._change in RAISE_THE_VERSION:
             return BrokenDesk if self._change == "broken" and release == 1 else CentsDesk, Cashier
@@ -77,7 +77,7 @@ class Code:
         return [life for life in self._releases if life.alive and life.host is None]
 
     def demand_healthy_go_on(self) -> None:
-        """Hosts that have cashiers answer, even while the agents of a lost host wait for code that fits.
+        """Check that healthy hosts keep responding while a lost host's agents wait for compatible code.
 
         Raises:
             LivenessViolation: I31.
@@ -89,11 +89,11 @@ class Code:
             return [host.id for host in life.hosts if life.alive and isinstance(host.agent, Cashier)]
 
         def ping(life: ParticipantLife) -> None:
-            # If it is refused, the next one may be taken. A process that is fenced still lives while it closes.
+            # A fenced process is still alive while it shuts down. If this ping is refused, a later one may succeed.
             with suppress(FencedError):
                 life.ingest(cashiers(life)[0], Ping())
 
-        # A rollback waits for code that fits. One that was cut off is still a member until it hears of it.
+        # Skip older incarnations: a rollback may wait for compatible code, and a partitioned host may not know of it.
         incarnation = self._cluster.oracles.history.incarnation
         members = [life for life in self._processes() if life.member and life.machine.incarnation == incarnation]
         healthy = [life for life in members if not life.deploying and cashiers(life)]
@@ -101,7 +101,7 @@ class Code:
         while not self.pinged and any(life.alive for life in healthy):
             if world.now > end:
                 names = [life.name for life in healthy]
-                raise LivenessViolation("I31", f"healthy hosts stand still until new code comes: {names}")
+                raise LivenessViolation("I31", f"healthy hosts are stalled while waiting for new code: {names}")
             for life in healthy:
                 if life.member and cashiers(life):
                     life.enter(ping, life)

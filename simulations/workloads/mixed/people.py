@@ -1,4 +1,8 @@
-"""The people of the workload `mixed`: users who give jobs, cancel them and read, and an operator who settles steps."""
+"""Simulated users and operator of the `mixed` workload.
+
+Users submit jobs to *desks* (the agents that run them), cancel jobs, and send read-only queries. The operator settles
+parked steps. Each action is reported to the oracle, so that it knows what to expect. A `life` is one process instance.
+"""
 
 from __future__ import annotations
 
@@ -25,11 +29,11 @@ if TYPE_CHECKING:
 _LOOK_NS: Final = 200 * MS
 _READ_NS: Final = 30 * MS
 _WAITING_MAX: Final = 3
-"""Users give no job to a desk that has so many messages."""
+"""Users submit no job to a desk that has this many unhandled messages."""
 
 
 class Users:
-    """They use the desks of each process there, as the coordinators' API does."""
+    """Sends requests directly to the process that hosts a desk, as the HTTP API does."""
 
     def __init__(self, workload: Mixed) -> None:
         self._workload = workload
@@ -37,10 +41,10 @@ class Users:
         self._options = workload.options
         self._random = stream(workload.options.seed, "mixed users")
         self.asking: set[ParticipantLife] = set()
-        """Where a user waits for an acknowledgement. Its job may still come."""
+        """Processes on which a user awaits an acknowledgement, so that another job may still arrive."""
 
     def begin(self, life: ParticipantLife) -> None:
-        """A process has become a member."""
+        """Start a user and the operator on a process that has become a member."""
         assert life.driver is not None, "it is a member"
         life.run(self._use(life, life.driver), name="user")
         life.later(_LOOK_NS, self._look, life, set())
@@ -51,16 +55,16 @@ class Users:
             await asyncio.sleep(log_uniform(random, 60, 700) / 1000)
             if life.now >= self._options.faults_ns or driver.lifetime.ended.is_set():
                 return
-            here = [desk for desk in self._workload.desks if life.member and life.machine.router.is_here(desk)]
-            if not here:
+            local_desks = [desk for desk in self._workload.desks if life.member and life.machine.router.is_here(desk)]
+            if not local_desks:
                 continue
-            desk, cancels = random.pick(here), random.chance(2, 5) and "cancels" in self._options.features
+            desk, cancels = random.pick(local_desks), random.chance(2, 5) and "cancels" in self._options.features
             waiting = [message for host in life.hosts if host.id == desk for message, _ in host.unhandled()]
-            named = [message.token for message in waiting if message.token in jobs]
+            waiting_jobs = [message.token for message in waiting if message.token in jobs]
             self.asking.add(life)
             with suppress(SnapshotError):  # the participant leaves or ends
-                if cancels and named:
-                    await self._cancel(life, driver, desk, random.pick([named[0], *named]))
+                if cancels and waiting_jobs:
+                    await self._cancel(life, driver, desk, random.pick([waiting_jobs[0], *waiting_jobs]))
                 elif len(waiting) < _WAITING_MAX:
                     await self._give(life, driver, desk)
             self.asking.discard(life)
@@ -86,6 +90,7 @@ class Users:
 
     async def _cancel(self, life: ParticipantLife, driver: Driver, desk: str, job: str) -> None:
         cancels = self._judged.cancels
+        # Mark the job before the request: the cancellation may take effect even if its response is lost.
         cancels.jobs[job].meant = True
         cancels.note("Cancels", job)
         if await driver.input.cancel(desk, job):
@@ -94,7 +99,7 @@ class Users:
     # --- readers ------------------------------------------------------------------------------------------------------
 
     def read(self, life: ParticipantLife) -> None:
-        """Read a desk that the leader knows to be at this process: often while that is being restored, else seldom."""
+        """Query a desk that the leader has placed on this process: often during a restore, and rarely otherwise."""
         if life.now >= self._options.faults_ns:
             return
         life.later(_READ_NS, self.read, life)
@@ -103,17 +108,21 @@ class Users:
             return
         state, machine = leader.ledger.state, life.machine
         if life.member and (machine.topology is None or machine.topology.version != state.topology.version):
-            return  # on its connection, a read cannot overtake the topology
+            return  # a real read shares the control connection, so it cannot overtake the topology update
         if not life.member and (state.incarnation_begun or state.rollback is None):
             return
-        mine = (each for each in state.topology.members if each.session == machine.session and not each.leaving)
-        if any(desk in each.agents or desk in each.shards - each.releasing for each in mine):
+        memberships = (
+            member for member in state.topology.members if member.session == machine.session and not member.leaving
+        )
+        if any(desk in member.agents or desk in member.shards - member.releasing for member in memberships):
             life.run(self._read(life, life.driver, desk), name="reader")
 
     async def _read(self, life: ParticipantLife, driver: Driver, desk: str) -> None:
         name, version, body = driver.input.encoded(Look())
-        asked = Ingest(session=0, request=0, agent=desk, name=name, version=version, body=body, encoded=True, call=True)
-        answer = await driver.input.take_asked(asked)
+        request = Ingest(
+            session=0, request=0, agent=desk, name=name, version=version, body=body, encoded=True, call=True
+        )
+        answer = await driver.input.take_asked(request)
         if answer is not None and not answer.code:
             life.cluster.probes.hit("mixed.read")
             text = f"a read is taken as input, and waits behind the turns of its agent: {desk} at {life.name}"
@@ -125,22 +134,22 @@ class Users:
         life.later(_LOOK_NS, self._look, life, settling)
         if not life.member:
             return
-        for asked in life.participant.questions():
-            self._judged.question_listed(asked.question, asked.token)
+        for question in life.participant.questions():
+            self._judged.question_listed(question.question, question.token)
         for turn in life.participant.parked:
             if turn.token not in settling:
                 settling.add(turn.token)
                 life.run(self._settle(life, turn, settling), name="operator")
 
     async def _settle(self, life: ParticipantLife, turn: Parked, settling: set[str]) -> None:
-        """Ask the bank, and say the truth."""
-        found = await self._workload.tools.find(turn.token)
-        said: Settlement = found if isinstance(found, DidNotHappen) else Happened(found)
-        if turn.cause == "diverged" and isinstance(said, Happened):
-            # A cancelled turn does not come to its renamed fee. Then the new step is its refund, which is still to be done.
+        """Settle a parked step according to what the bank actually did."""
+        outcome = await self._workload.tools.find(turn.token)
+        settlement: Settlement = outcome if isinstance(outcome, DidNotHappen) else Happened(outcome)
+        if turn.cause == "diverged" and isinstance(settlement, Happened):
+            # A cancelled turn never reaches its renamed fee. The new step is then its refund, which must still run.
             is_same = "old_fee" in turn.reason and "new_fee" in turn.reason
-            said = TakeRecorded() if is_same else DidNotHappen()
-        with suppress(SnapshotError):  # if the turn is still parked, the operator comes again
-            await life.settle(turn.token, said)
+            settlement = TakeRecorded() if is_same else DidNotHappen()
+        with suppress(SnapshotError):  # if the turn is still parked, the next poll retries
+            await life.settle(turn.token, settlement)
             life.cluster.probes.hit(f"mixed.settled_{turn.cause}")
         settling.discard(turn.token)

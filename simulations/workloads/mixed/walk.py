@@ -1,4 +1,8 @@
-"""Runs the nodes that `simulations.workloads.mixed.plans` adds to those of `same-way` and `long-turns`."""
+"""Executes the node types that `simulations.workloads.mixed.plans` adds to those of `same-way` and `long-turns`.
+
+A generated handler is a tree. A node of form ``x`` is executed by the method ``_x``. `given` is a digest of the results
+before the node, and `what` is the unique name of its effect.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +35,7 @@ class Bill(msgspec.Struct, frozen=True):
 
 
 class MixedWalk(InnerWalk):
-    """One run of one round of a job, or of its tidying up."""
+    """One execution of one round of a job, or of its cleanup after a cancellation."""
 
     def __init__(
         self, workload: Mixed, life: ParticipantLife, ctx: Context, run: TurnRun, job: JobRun, *, tidies: bool = False
@@ -49,7 +53,7 @@ class MixedWalk(InnerWalk):
         CALLER.set(self._run.so_far())
 
     async def end(self, path: str, what: str, call: Callable[[], Awaitable[Any]], *, is_answer: bool = False) -> Any:  # noqa: ANN401 - the call's own
-        """Also tell the judge when the handler asks, and whose result it gets."""
+        """Run a step, question or call, and also report the request and its result to the `mixed` oracle."""
 
         async def checked() -> object:
             result = await call()
@@ -60,7 +64,7 @@ class MixedWalk(InnerWalk):
         return await super().end(path, what, checked, is_answer=is_answer)
 
     async def close(self) -> None:
-        """A last step, which may fail once."""
+        """Run the round's final step, which may fail once."""
         self._asks("close")
         await self._ctx.step(self._bank.close, self._run.job, idempotent=True)
 
@@ -94,9 +98,10 @@ class MixedWalk(InnerWalk):
         return await self.end(node.path, what, lambda: ctx.step(function_named(name), what, resolve=find))
 
     async def _services(self, node: Node, given: str) -> None:
-        """Ask one service after the other. If all are down, the attempt fails, and the next one may see something else."""
+        """Try each service in turn. If all are down the attempt fails, and its retry may get a different result."""
         for child in node.children:
-            self._asks(what := self._named(child))
+            what = self._named(child)
+            self._asks(what)
             try:
                 return await self._ctx.step(self._bank.service, what, child.how == "back", idempotent=True)
             except Down:
@@ -105,17 +110,18 @@ class MixedWalk(InnerWalk):
         return None
 
     async def _limited(self, node: Node, given: str) -> None:
-        """A step of 200 ms under a time limit that nothing catches."""
-        self._asks(what := self._named(node))
+        """Run a 200 ms step under a timeout whose error is not caught."""
+        what = self._named(node)
+        self._asks(what)
         options: dict[str, Any] = {node.how: True}
-        # No step begins under a limit that is shorter than one write of the effect ledger.
+        # With a timeout shorter than one effect ledger write, the step could never start.
         seconds = max(node.seconds, self._mixed.write_seconds)
         await asyncio.wait_for(self._ctx.step(self._bank.slow, what, 0.2, **options), seconds)
 
     # --- queues and threads -------------------------------------------------------------------------------------------
 
     async def _queue(self, node: Node, given: str) -> object:
-        """Workers and `join`, as in the manual of asyncio."""
+        """Run the children through a queue with worker tasks, as in the asyncio documentation."""
         queue: asyncio.Queue[Node] = asyncio.Queue()
         results: dict[str, str] = {}
         for child in node.children:
@@ -155,7 +161,7 @@ class MixedWalk(InnerWalk):
 
 
 class _Blocking:
-    """Lets a walk run in a thread: each call blocks, so awaiting it never suspends."""
+    """Gives ``ctx.blocking`` an async interface for use in a thread. Each call blocks, so it never suspends."""
 
     def __init__(self, ctx: BlockingContext) -> None:
         self._ctx = ctx

@@ -1,4 +1,8 @@
-"""Puts the workload `mixed` together. `simulations.faults.mixed` draws its worlds, and `simulations.oracles.delivery.mixed` judges it."""
+"""Assembles the `mixed` workload: desk agents that run generated jobs, cashiers that they call, users and a rollout.
+
+`simulations.faults.mixed` generates its runs, and `simulations.oracles.delivery.mixed` checks them. A `life` is one
+process instance of a participant.
+"""
 
 from __future__ import annotations
 
@@ -34,23 +38,23 @@ if TYPE_CHECKING:
     from simulations.cluster.participant import ParticipantLife
 
 _STILL_NS: Final = 15 * SECOND
-"""No handler and no tool is silent for so long while it has work: the longest wait of a turn that runs again is 5 s."""
+"""Inactivity after which an agent with work counts as hung. The longest legitimate wait, during replay, is 5 s."""
 _DONE_NS: Final = 120 * SECOND
 
 
 class _Forms(PlainForms):
-    """Leaves the balance out, since a migration changes it. The judge of the workload looks at that."""
+    """A state encoding that omits the balance, which migrations change. The workload's oracle checks it instead."""
 
     def stored(self, fields: dict[str, Any]) -> bytes:
-        return super().stored({name: each for name, each in fields.items() if name != "balance"})
+        return super().stored({name: field for name, field in fields.items() if name != "balance"})
 
     def of(self, agent: Agent) -> bytes:
-        return msgspec.msgpack.encode({name: each for name, each in agent_fields(agent).items() if name != "balance"})
+        return msgspec.msgpack.encode({name: field for name, field in agent_fields(agent).items() if name != "balance"})
 
     def at_cut(self, host: AgentHost) -> bytes:
         # No migration here awaits, so only one that has raised becomes a message.
         if any(message.type == MIGRATION_TYPE for message, _ in host.unhandled()):
-            raise Violation("P5", f"code that cannot load an agent is given it: {host.id}")
+            raise Violation("P5", f"an agent was assigned to code that cannot load it: {host.id}")
         return super().at_cut(host)
 
 
@@ -64,7 +68,7 @@ class Mixed(SameWay):
     tools: Bank  # type: ignore[mutable-override]  # as above
 
     def connected(self, cluster: SimulatedCluster) -> None:
-        """Put its own judge and tools in place of those of `same-way`."""
+        """Replace the oracle and tools of `same-way` with this workload's own."""
         super().connected(cluster)
         self.forms = _Forms()
         self.judged = MixedJudge(cluster)
@@ -86,14 +90,14 @@ class Mixed(SameWay):
         return [cls(participant, self) for cls in kinds]
 
     def hosted_by(self, life: ParticipantLife) -> tuple[type[Agent], ...]:
-        """That depends on its code."""
+        """Return the on-demand kinds of this process's release."""
         return self.code.hosted(life)
 
     def release_of(self, life: ParticipantLife, agent: str) -> int:
         return int(self.code.is_new(life))
 
     def take(self, agent: str) -> Agent:
-        """An agent for the ghost log, with code that can load each state."""
+        """Create an agent for the ground truth, with a class that can load every state version."""
         return self._make(agent, (CentsDesk if self.options.change in RAISE_THE_VERSION else Desk, Cashier))
 
     def take_at(self, life: ParticipantLife, agent: str) -> Agent:
@@ -102,11 +106,11 @@ class Mixed(SameWay):
 
     def _make(self, agent: str, kinds: tuple[Any, ...]) -> Agent:
         kind, _, name = agent.partition("/")
-        made: Agent = next(cls for cls in (*kinds, Auditor) if cls.kind == kind)(name, self)
-        return made
+        instance: Agent = next(cls for cls in (*kinds, Auditor) if cls.kind == kind)(name, self)
+        return instance
 
     def connect(self, life: ParticipantLife, sinks: list[Sink]) -> None:
-        """A process is made."""
+        """Assign a release to a new process, and schedule its optional features."""
         super().connect(life, sinks)
         self.code.starts(life)
         if life.host is None and "reads" in self.options.features:
@@ -115,17 +119,17 @@ class Mixed(SameWay):
             life.later(1 + self.random.below(3 * SECOND), _wrap_task_factory, life)
 
     def effect_ledger(self, life: ParticipantLife) -> SharedEffects | None:
-        """One for all wherever agents move."""
+        """Return the shared ledger if agents can move between hosts, otherwise None."""
         moves = self.options.elsewhere or "on-demand" in self.options.features
         return SharedEffects(self._ledger, Ways(self._outside, life)) if moves else None
 
     def begin(self, life: ParticipantLife) -> None:
-        """People come to a process when it first becomes a member."""
+        """Start the users when a process first becomes a member."""
         if not life.visited and life.host is None:
             self.users.begin(life)
         super().begin(life)
 
-    # --- judging ------------------------------------------------------------------------------------------------------
+    # --- checks -------------------------------------------------------------------------------------------------------
 
     def parked(self, life: ParticipantLife, turn: Parked) -> None:
         """Only a step without a resolver, or one that new code has renamed, may need the operator.
@@ -133,17 +137,17 @@ class Mixed(SameWay):
         Raises:
             Violation: P11.
         """
-        # A turn that is cancelled at its renamed fee does not come to its later steps, so it does not tidy those up.
+        # A turn cancelled at its renamed fee never reaches its later steps, so their records stay unmatched.
         if "_fee" in turn.reason:
             self._at_a_fee.add(turn.message.id)
         commits = "calls ctx.commit()" in turn.reason and turn.message.id in self._at_a_fee
-        tidies = "left over" in turn.reason and ("/tidy" in turn.reason or commits)
-        renamed = self.options.change in {"function", "step"} and ("_fee" in turn.reason or tidies)
+        unmatched_in_cleanup = "left over" in turn.reason and ("/tidy" in turn.reason or commits)
+        renamed = self.options.change in {"function", "step"} and ("_fee" in turn.reason or unmatched_in_cleanup)
         if not renamed and not (turn.cause == "in-doubt" and any(name in turn.step for name in WITHOUT_RESOLVER)):
             raise Violation("P11", f"with the same code, somebody has to settle a turn: {turn.reason}")
 
     def judge(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
-        """Each desk in the epoch has the balance that its version means."""
+        """Check that each desk's balance is in the unit of its state version."""
         for agent in reader.agents():
             if agent in self.desks and (state := reader.state(agent)).fields:
                 ends = state.fields.get("ends", {}).values()
@@ -152,12 +156,12 @@ class Mixed(SameWay):
     def healed(self, cluster: SimulatedCluster) -> None:
         """Finish the deploy. Until then, the agents of a lost host may have to wait."""
         if self.options.change:
-            if self.options.turns:  # otherwise all go back together, and need code for each agent
+            if self.options.turns:  # otherwise all hosts roll back together, which needs code for every agent
                 self.code.demand_healthy_go_on()
             self.code.roll_out()
 
     def demand(self, cluster: SimulatedCluster) -> None:
-        """Every job ends, and in the right way.
+        """Wait for all jobs to finish, and check their outcomes.
 
         Raises:
             Violation: P10, or as `MixedJudge.check_end`.
@@ -167,19 +171,19 @@ class Mixed(SameWay):
         def hosts() -> list[AgentHost]:
             return [host for life in cluster.lives.values() for host in life.ghost.sleep.hosts()]
 
-        def at_work() -> list[str]:
+        def busy() -> list[str]:
             users = [f"the user of {life.name}" for life in cluster.lives.values() if life in self.users.asking]
-            parts = [part for each in cluster.coordinators() for part in each.ledger.state.suspended]
-            moving = [f"what {part.participant} has left" for part in parts]
+            parts = [part for coordinator in cluster.coordinators() for part in coordinator.ledger.state.suspended]
+            moving = [f"the suspended agents of {part.participant}" for part in parts]
             moving += [agent for life in cluster.lives.values() for agent, _ in life.ghost.unrouted]
             return users + moving + [host.id for host in hosts() if host.unhandled() or host.timers]
 
         began = world.now
-        while at_work() or not cluster.idle() or not cluster.all_members():
+        while busy() or not cluster.idle() or not cluster.all_members():
             if world.now > max(began, judged.last_sign) + _STILL_NS:
-                raise LivenessViolation("P10", f"an agent hangs, and nothing says so: {judged.open_jobs(at_work())}")
+                raise LivenessViolation("P10", f"an agent hangs without any alert: {judged.open_jobs(busy())}")
             if world.now > began + _DONE_NS:
-                raise LivenessViolation("P10", f"turns run again without end: {judged.open_jobs(at_work())}")
+                raise LivenessViolation("P10", f"turns are rerun endlessly: {judged.open_jobs(busy())}")
             world.run(world.now + SECOND // 4)
         desks = [host.agent for host in hosts() if isinstance(host.agent, Desk)]
         for desk in desks:
@@ -193,6 +197,6 @@ class Mixed(SameWay):
 
 
 def _wrap_task_factory(life: ParticipantLife) -> None:
-    """What a library for tracing does when it is switched on in a running program."""
+    """Wrap the loop's task factory, as a tracing library does when it is enabled in a running program."""
     before: Any = life.loop.get_task_factory()
     life.loop.set_task_factory(partial(before))

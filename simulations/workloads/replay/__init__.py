@@ -1,1 +1,1 @@
-"""Workload `same-way`: handlers that seeds draw, which must take the same way whenever their turn runs again (P11)."""
+"""Workload `same-way` and its variants: randomly generated handlers, which must replay deterministically (P11)."""

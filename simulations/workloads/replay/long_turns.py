@@ -1,7 +1,7 @@
-"""The workload `long-turns`. It is `same-way`, but each job is a loop with commits, and some steps are made of steps.
+"""Workload `long-turns`: extends `same-way` with jobs that commit in a loop, and with nested steps.
 
-Each round of a job has a drawn handler of its own, which the judge of P11 follows as one turn. So does each step that is
-made of steps.
+Each round of a job runs its own randomly generated handler tree. The deterministic replay oracle (P11) tracks each
+round, and each step that contains steps, as a separate turn.
 """
 
 from __future__ import annotations
@@ -26,20 +26,20 @@ _INNER_ONE_OF: Final = 4
 
 
 class Round(msgspec.Struct, frozen=True):
-    """What each turn of a job sends."""
+    """The message that a job sends at the end of each round."""
 
     job: str
     number: int
 
 
 def with_inner_steps(random: Prng, node: Node) -> Node:
-    """A tree in which some parts are the functions of steps."""
+    """Wrap random subtrees in ``inner`` nodes, which run them inside a step."""
     node = node._replace(children=tuple(with_inner_steps(random, child) for child in node.children))
     return Node("inner", f"{node.path}^", (node,)) if random.chance(1, _INNER_ONE_OF) else node
 
 
 class InnerWalk(Walk):
-    """Also runs the form ``inner``."""
+    """A tree interpreter that also supports ``inner`` nodes (nested steps)."""
 
     async def _inner(self, node: Node, given: str) -> object:
         name, (child,) = f"{self._run.job}{node.path}", node.children
@@ -55,13 +55,13 @@ class InnerWalk(Walk):
 
 
 class Counter(Clerk, kind="clerk"):
-    """Also counts the messages of each job."""
+    """A clerk that also counts each job's `Round` messages."""
 
     got = keyed(str, int)
 
     @handler
     def on_round(self, ctx: Context, sent: Round) -> None:
-        """Tell the judge."""
+        """Report the message to the commit oracle, and send a `Note` back."""
         before = self.got.get(sent.job, 0)
         cast("LongTurns", self._workload).commits.arrived(sent.job, sent.number, bytes(ctx.message_id), before)
         self.got[sent.job] = before + 1
@@ -69,9 +69,9 @@ class Counter(Clerk, kind="clerk"):
 
 
 class Looper(Actor, kind="actor"):
-    """Does jobs in rounds."""
+    """Runs each job as several rounds, with a commit after each."""
 
-    # With this order, only its commits keep other messages from overtaking a job that has failed.
+    # With order="sender", only its commits prevent other messages from overtaking a failed job.
     failure = Retry(attempts=4, backoff=Backoff(first=0.05), order="sender")
     within = value(str, default="")
     rounds = value(list[int], default=[])
@@ -85,7 +85,7 @@ class Looper(Actor, kind="actor"):
         if not ctx.committed:
             self.within, self.result, self.rounds = name, name, []
         elif commits_again and ctx.attempt > 1:
-            await ctx.commit()  # as a loop does that begins with its commit
+            await ctx.commit()  # like a loop that commits at the top of each iteration
         self.life.cluster.probes.hit("long.from_a_commit" if ctx.committed else "long.from_the_start")
         rounds = self.rounds
         while len(rounds) < count:
@@ -110,12 +110,12 @@ class Looper(Actor, kind="actor"):
 
     @handler
     def on_note(self, ctx: Context, note: Note) -> None:
-        """It must wait for the end of a job."""
+        """Check that this message is not handled in the middle of a job."""
         cast("LongTurns", self._workload).commits.other_message(self.id, self.within)
 
 
 class LongTurns(SameWay):
-    """The workload."""
+    """The `same-way` workload with looping agents and a commit oracle."""
 
     messages: ClassVar[tuple[type, ...]] = (Job, Request, Note, Round)
     kinds: ClassVar[tuple[type[Agent], ...]] = (Looper, Counter)

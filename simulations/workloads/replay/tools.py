@@ -1,4 +1,8 @@
-"""The world outside of drawn handlers: tools, a model, and people. Each time they take another while, and give another result."""
+"""External services for the generated handlers: tools, a model, and users who answer questions.
+
+Every call has a random duration and a unique result, so a replay that repeats a call is detectable. `token` is a step
+id or question id, and a `life` is one process instance.
+"""
 
 from __future__ import annotations
 
@@ -20,11 +24,11 @@ if TYPE_CHECKING:
 
 LOOK_NS: Final = 150 * MS
 CALLER: Final[ContextVar[SeenSoFar]] = ContextVar("what the caller had seen")
-"""It reaches a step's function beside its arguments, which must be the same in each run."""
+"""What the calling handler had observed. It is not an argument, because those must be identical on replay."""
 
 
 class Declined(StepFailed):
-    """A tool says no, and nothing has happened."""
+    """A tool rejected the request without any effect."""
 
 
 class Down(ConnectionError):
@@ -32,25 +36,25 @@ class Down(ConnectionError):
 
 
 class Tools:
-    """The functions of steps. Each takes `what`, which names the effect, and `given`, the result of all that came before."""
+    """Step functions. Each takes `what`, the effect's name, and `given`, a digest of the preceding results."""
 
     def __init__(self, cluster: SimulatedCluster, judge: SameWayJudge) -> None:
         self._world = cluster.world
         self._judge = judge
         self._random = stream(cluster.options.seed, "tools")
         self._results: dict[str, str] = {}
-        """By token."""
+        """Step id -> result."""
         self._void: dict[str, int] = {}
-        """Token -> when a resolver was told that it did not happen. Calls that had begun by then have no effect."""
+        """Step id -> when a resolver was told that it did not happen. Calls started before then have no effect."""
         self._closed: set[str] = set()
         self._serial = 0
 
     def seconds(self) -> float:
-        """Some time."""
+        """Return a random call duration."""
         return log_uniform(self._random, 5, 400) / 1000
 
     async def once(self, what: str, given: str, may_fail: bool, token: str) -> str:  # noqa: FBT001 - a step's arguments
-        """A tool that acts whenever it is called."""
+        """A non-idempotent tool: every call has an effect."""
         began = self._begin(may_fail=may_fail)
         await asyncio.sleep(self.seconds() / 4)
         if self._void.get(token, -1) >= began:
@@ -60,7 +64,7 @@ class Tools:
         return result
 
     def thread(self, what: str, given: str, may_fail: bool, token: str) -> str:  # noqa: FBT001 - as above
-        """The same as a plain function."""
+        """A synchronous version of `once`, which runs in a thread."""
         self._begin(may_fail=may_fail)
         result = self._act(what, token)
         time.sleep(self.seconds())
@@ -74,13 +78,13 @@ class Tools:
         return result
 
     async def model(self, what: str, given: str, may_fail: bool, token: str) -> str:  # noqa: FBT001 - as above
-        """It has no effect, and never says the same."""
+        """A model call: it has no effect, and returns a different result each time."""
         self._begin(may_fail=may_fail)
         await asyncio.sleep(self.seconds())
         return self._result(what)
 
     async def find(self, token: str) -> str | DidNotHappen:
-        """The resolver."""
+        """Resolve a step in doubt: return its result, or void it and report that it did not happen."""
         if token in self._results:
             return self._results[token]
         self._void[token] = self._world.now
@@ -114,29 +118,29 @@ class Tools:
 
 
 class Card:
-    """A way to pay."""
+    """A payment method whose step differs from that of `Cash` only by class."""
 
     def __init__(self, tools: Tools) -> None:
         self._tools = tools
 
     async def pay(self, what: str, given: str, token: str) -> str:
-        """It has the name and the arguments of `Cash.pay`."""
+        """Pay, with the same method name and arguments as `Cash.pay`."""
         return await self._tools.once(f"{what} 0", given, False, token)  # noqa: FBT003 - a step's arguments
 
 
 class Cash:
-    """Another one."""
+    """A payment method whose step differs from that of `Card` only by class."""
 
     def __init__(self, tools: Tools) -> None:
         self._tools = tools
 
     async def pay(self, what: str, given: str, token: str) -> str:
-        """It has the name and the arguments of `Card.pay`."""
+        """Pay, with the same method name and arguments as `Card.pay`."""
         return await self._tools.once(f"{what} 1", given, False, token)  # noqa: FBT003 - as above
 
 
 class People:
-    """They read a question, and answer it later with the token that they have read, whatever has happened meanwhile.
+    """Users who read a question and later answer it by the id that they read, whatever has happened meanwhile.
 
     An answer repeats the text of its question, so that a handler can tell which one was meant.
     """
@@ -145,22 +149,22 @@ class People:
         self._judge = judge
         self._random = stream(seed, "people")
         self._read: dict[tuple[str, str, str], int] = {}
-        """(participant, token, text) -> when they answer."""
+        """(participant, question id, text) -> when the answer is due."""
         self._serial = 0
         self.askers: dict[tuple[ParticipantLife, str], SeenSoFar] = {}
-        """(process, text) -> what the run had seen that has asked last."""
+        """(process, question text) -> what the handler had observed when it last asked."""
 
     def look(self, life: ParticipantLife) -> None:
-        """Read the questions of a process, and answer those that are due, for as long as it lives."""
+        """Poll a process's questions until it exits, and answer those that are due."""
         life.later(LOOK_NS, self.look, life)
         if not life.member:
             return
         for asked in life.participant.questions():
             key = life.name, asked.token, asked.question
             if key not in self._read:
-                # A payment takes them long enough for its question to be reworded meanwhile.
-                least = SECOND if " pay " in asked.question else 20 * MS
-                self._read[key] = life.now + log_uniform(self._random, least, 2 * SECOND)
+                # Delay answers about payments, so that the question can be reworded meanwhile.
+                min_delay_ns = SECOND if " pay " in asked.question else 20 * MS
+                self._read[key] = life.now + log_uniform(self._random, min_delay_ns, 2 * SECOND)
                 if (asker := self.askers.get((life, asked.question))) is not None:
                     self._judge.reached_outside(asker)
         for key, due in list(self._read.items()):

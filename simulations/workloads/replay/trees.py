@@ -1,4 +1,7 @@
-"""Draws a handler as a tree. Its leaves are steps, questions, calls, time and chance; its other nodes are asyncio. Pure."""
+"""Generates random handlers as trees, which `simulations.workloads.replay.walk` executes. No I/O.
+
+Leaves are steps, questions, calls, sleeps, clock reads and random values. Inner nodes are asyncio constructs.
+"""
 
 from __future__ import annotations
 
@@ -13,31 +16,31 @@ LEAVES: Final = (
     *("once", "once", "idempotent", "thread", "model", "ask", "call"),
     *("pause", "sleep", "now", "random", "uuid"),
 )
-"""``once`` is a step with a resolver, ``thread`` the same with a plain function, and ``model`` a repeatable step whose prompt
-changes with each run. ``pause`` is ``asyncio.sleep``, and ``sleep`` is ``ctx.sleep``."""
+"""``once`` is a step with a resolver, ``thread`` is its synchronous version, and ``model`` is a repeatable step whose
+prompt changes on each replay. ``pause`` is ``asyncio.sleep``, and ``sleep`` is ``ctx.sleep``."""
 SIDE_BY_SIDE: Final = ("gather", "group", "wait", "as_completed", "race", "race")
 LIMITS: Final = ("wait_for", "timeout")
 FORMS: Final = ("chain", "chain", *SIDE_BY_SIDE, *LIMITS, "fallback", "fallback", "twins")
 SHAPES: Final = ("method", "lambda", "closure", "partial")
 """How a step is given its function."""
 TWINS: Final = ("tasks", "lanes", "classes", "lambda", "closure", "partial")
-"""All that tells two steps of one name and the same arguments apart."""
+"""The only difference between the two steps of a ``twins`` node, which have the same name and arguments."""
 DEPTH: Final = 3
 
 
 class Node(NamedTuple):
-    """A part of a handler."""
+    """A node of a handler tree. `form` is its type, such as one of `LEAVES` or `FORMS`."""
 
     form: str
     path: str
-    """Names it in its tree."""
+    """Its unique position in the tree, such as ``.0.2``."""
     children: tuple[Node, ...] = ()
     seconds: float = 0.0
-    """Of a pause or a time limit."""
+    """The duration of a sleep or timeout."""
     how: str = ""
     """One of `SHAPES` or `TWINS`."""
     may_fail: bool = False
-    """A fallback above it catches its errors."""
+    """Whether it may raise, because an enclosing ``fallback`` node catches its errors."""
 
     def __str__(self) -> str:
         inner = ", ".join(map(str, self.children))
@@ -45,7 +48,7 @@ class Node(NamedTuple):
 
 
 def draw_tree(random: Prng, path: str = "", depth: int = DEPTH, *, may_fail: bool = False) -> Node:
-    """A tree of at most this depth."""
+    """Generate a tree of at most this depth."""
     seconds = log_uniform(random, 30, 500) / 1000
     if not depth or (depth < DEPTH and random.chance(1, 3)):
         form = random.pick(LEAVES)
@@ -57,7 +60,7 @@ def draw_tree(random: Prng, path: str = "", depth: int = DEPTH, *, may_fail: boo
         return Node(form, path, how=random.pick(TWINS))
     count = random.pick((2, 2, 3)) if form == "chain" or form in SIDE_BY_SIDE else 2
     children = tuple(
-        draw_tree(random, f"{path}.{place}", depth - 1, may_fail=may_fail or (form == "fallback" and not place))
-        for place in range(count)
+        draw_tree(random, f"{path}.{index}", depth - 1, may_fail=may_fail or (form == "fallback" and not index))
+        for index in range(count)
     )
     return Node(form, path, children, seconds, may_fail=may_fail)

@@ -1,4 +1,8 @@
-"""Runs a tree as the plain asyncio that a user would write, and tells the judge what the handler sees."""
+"""Executes a generated handler tree as ordinary asyncio code, and reports what it observes to the replay oracle.
+
+A node of form ``x`` is executed by the method ``_x``. `given` is a digest of the results before the node, and `what` is
+the unique name of its effect.
+"""
 
 from __future__ import annotations
 
@@ -26,12 +30,12 @@ _CAUGHT = (Declined, Down, QuestionExpired, CallTimeout)
 
 
 def mixed(*parts: object) -> str:
-    """A short text that depends on all of these."""
+    """Return a short hex digest of the arguments."""
     return blake3(repr(parts).encode()).hexdigest(length=4)
 
 
 class Walk:
-    """One run of one turn. Each node takes the result of what came before it, so another way also shows in later arguments."""
+    """One execution of a turn. Each node receives the preceding results, so a divergence changes later arguments."""
 
     def __init__(self, workload: SameWay, life: ParticipantLife, ctx: Context, run: TurnRun) -> None:
         self._workload = workload
@@ -43,14 +47,15 @@ class Walk:
     async def node(self, node: Node, given: str) -> str:
         """Run a node, and return a digest of all that it has seen."""
         self._life.cluster.probes.hit(f"way.{node.form}")
-        found = await getattr(self, f"_{node.form}")(node, given)
-        if node.form != "jitter":  # a pause that is left out has no place in the order
-            self._run.decided(node.path or "root", repr(found))
-        return mixed(given, found)
+        result = await getattr(self, f"_{node.form}")(node, given)
+        if node.form != "jitter":  # this sleep may be skipped, so its position in the order is not deterministic
+            self._run.decided(node.path or "root", repr(result))
+        return mixed(given, result)
 
     async def end(self, path: str, what: str, call: Callable[[], Awaitable[Any]], *, is_answer: bool = False) -> Any:  # noqa: ANN401 - the call's own
-        """Make a step, question or call, whose result begins with `what`."""
-        CALLER.set(caller := self._run.so_far())
+        """Run a step, question or call, and report its outcome to the oracle. The result must start with `what`."""
+        caller = self._run.so_far()
+        CALLER.set(caller)
         try:
             result = await call()
         except Exception as error:
@@ -63,7 +68,7 @@ class Walk:
         return result
 
     async def question(self, path: str, text: str, seconds: float | None = None) -> str:
-        """Ask the people."""
+        """Ask the simulated users a question."""
         self._workload.people.askers[self._life, text] = self._run.so_far()
         return str(await self.end(path, text, lambda: self._ctx.ask(text, answer=str, timeout=seconds), is_answer=True))
 
@@ -137,7 +142,7 @@ class Walk:
             return await asyncio.gather(*tasks)
 
     async def _group(self, node: Node, given: str) -> object:
-        # Before Python 3.13 a group whose task fails leaves its caller marked as cancelled, which breaks a later time limit.
+        # Use a child task: before Python 3.13 a failing group leaves its caller marked as cancelled, breaking timeouts.
         async with _tasks([self._in_group(node, given)]) as (task,):
             return await task
 
@@ -161,7 +166,7 @@ class Walk:
 
     async def _as_completed(self, node: Node, given: str) -> object:
         async with self._children(node, given) as tasks:
-            return [await each for each in asyncio.as_completed(tasks)]
+            return [await completed for completed in asyncio.as_completed(tasks)]
 
     async def _wait_for(self, node: Node, given: str) -> object:
         try:
@@ -184,9 +189,9 @@ class Walk:
         return await self.node(node.children[1], given)
 
     async def _twins(self, node: Node, given: str) -> object:
-        """Two steps with one name and the same arguments, each after a step of its own.
+        """Run two concurrent steps with the same name and arguments, each preceded by a distinct step.
 
-        Unless only their tasks tell them apart, these begin in any order, as those of a framework may.
+        They start in random order, as in a framework, unless their tasks are all that distinguishes them.
         """
         ctx, find, what = self._ctx, self._tools.find, self._named(node)
         self._life.cluster.probes.hit(f"way.twins.{node.how}")
@@ -212,9 +217,9 @@ class Walk:
 
 
 @asynccontextmanager
-async def _tasks(works: Iterable[Coroutine[Any, Any, Any]]) -> AsyncIterator[list[asyncio.Task[Any]]]:
-    """Start tasks, and leave none behind."""
-    tasks = [asyncio.create_task(work) for work in works]
+async def _tasks(coroutines: Iterable[Coroutine[Any, Any, Any]]) -> AsyncIterator[list[asyncio.Task[Any]]]:
+    """Start tasks, and cancel and await them on exit."""
+    tasks = [asyncio.create_task(work) for work in coroutines]
     try:
         yield tasks
     finally:

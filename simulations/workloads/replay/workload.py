@@ -1,8 +1,8 @@
-"""The agents of `same-way`. An actor does one job after the other, each with a handler that the seed draws for it.
+"""Workload `same-way`, which tests deterministic replay. An actor runs a sequence of jobs with generated handlers.
 
-In most jobs the code stays the same, and nobody may have to settle anything. In the others it changes when the turn runs
-again: a step is renamed, a question has another text, or the fix for a failed attempt pays through another function. If
-the turn is parked for that, the old code is restored.
+In most jobs the code never changes, and no turn may need an operator. In the others it changes before the turn reruns:
+a step is renamed, a question is reworded, or the fix for a failed attempt pays through another function. If that parks
+the turn, the old code is restored. A `life` is one process instance of a participant.
 """
 
 from __future__ import annotations
@@ -38,26 +38,26 @@ if TYPE_CHECKING:
     from simulations.world.prng import Prng
 
 CHANGED_ONE_OF: Final = 5
-"""In one of so many jobs the code changes."""
+"""The code changes in one in this many jobs."""
 _DONE_NS: Final = 120 * SECOND
 _USER: Final = ContextVar("for whom a turn works", default="")
 
 
 class Job(msgspec.Struct, frozen=True):
-    """Its name draws its handler."""
+    """A job. Its fields seed the generation of its handler."""
 
     origin: str
     number: int
 
 
 class Request(msgspec.Struct, frozen=True):
-    """A call of a clerk."""
+    """A call to a clerk."""
 
     what: str
 
 
 class Note(msgspec.Struct, frozen=True):
-    """For a handler that never awaits."""
+    """A message whose handler never awaits."""
 
 
 class _Connected(Agent, kind="connected"):
@@ -71,17 +71,17 @@ class _Connected(Agent, kind="connected"):
         return (self._workload.release_of(self.life, self.id),)
 
     def _enter(self) -> None:
-        """Set a context variable, and never reset it."""
+        """Check that no context variable has leaked from another turn, then set one and never reset it."""
         self._workload.judged.expect(not _USER.get(), f"a turn of {self.id} has the context variable of {_USER.get()}")
         _USER.set(self.id)
 
 
 class Clerk(_Connected, kind="clerk"):
-    """Answers calls. A rollback undoes that, so the answer depends on the request alone."""
+    """Answers calls. A rollback can rerun them, so each answer depends only on its request."""
 
     @handler
     async def on_request(self, ctx: Context, request: Request) -> str:
-        """Take a while."""
+        """Reply after a random delay."""
         self._enter()
         await asyncio.sleep(self._workload.tools.seconds() / 2)
         return f"{request.what} #{mixed(request.what)}"
@@ -93,13 +93,13 @@ class Clerk(_Connected, kind="clerk"):
 
 
 class Actor(_Connected, kind="actor"):
-    """Does jobs."""
+    """Runs one generated job after another."""
 
     failure = Retry(attempts=4, backoff=Backoff(first=0.05))
     result = value(str, default="")
 
     async def on_start(self, ctx: Context) -> None:
-        """Begin with the first job. An agent that begins anew has other jobs."""
+        """Start the first job. An agent that restarts with fresh state gets different jobs."""
         ctx.send(self.id, Job(ctx.message_id.hex()[:6], 0))
 
     @handler
@@ -163,7 +163,7 @@ class Actor(_Connected, kind="actor"):
 
 
 class SameWay(WorkloadWithoutTotal):
-    """The workload: an actor and a clerk on each participant; tools and people outside."""
+    """The workload: an actor and a clerk on each participant, with external tools and users."""
 
     messages: ClassVar[tuple[type, ...]] = (Job, Request, Note)
     outside_world: ClassVar[bool] = True
@@ -175,7 +175,7 @@ class SameWay(WorkloadWithoutTotal):
         self.changing: dict[bytes, str] = {}
         """Jobs whose code changes, by the id of their message."""
         self.put_back: set[str] = set()
-        """Those among them that have their old code again."""
+        """Jobs whose old code has been restored."""
         self.fixed: set[tuple[ParticipantLife, str]] = set()
         """Actors whose current turn runs the release with a fix."""
         self._joined: set[str] = set()
@@ -211,13 +211,13 @@ class SameWay(WorkloadWithoutTotal):
         return int((life, agent) in self.fixed)
 
     def draw(self, random: Prng) -> Node:
-        """The handler of a job."""
+        """Generate the handler tree of a job."""
         return draw_tree(random)
 
     def request(self, what: str) -> tuple[str, Request]:
-        """The clerk for a matter, and the message."""
-        homes = names_of(self.options)
-        return f"{Clerk.kind}/{homes[int(mixed(what), 16) % len(homes)]}", Request(what)
+        """Return the id of the clerk responsible for `what`, and the request to send to it."""
+        participants = names_of(self.options)
+        return f"{Clerk.kind}/{participants[int(mixed(what), 16) % len(participants)]}", Request(what)
 
     def begin(self, life: ParticipantLife) -> None:
         self._joined.add(life.name)
@@ -226,17 +226,17 @@ class SameWay(WorkloadWithoutTotal):
             life.later(1, self.people.look, life)
 
     def may_go(self, participant: str) -> bool:
-        """See `Workload`. Nobody takes over a clerk that has never begun, so its callers would rightly wait for ever."""
+        """Allow removal only after joining: a clerk that never started is not taken over, so calls to it would hang."""
         return participant in self._joined
 
     def parked(self, life: ParticipantLife, turn: Parked) -> None:
-        """Only new code may park a turn. Then the old code is put back.
+        """Check that only a code change has parked the turn, then restore the old code and resume it.
 
         Raises:
             Violation: P11.
         """
         job = self.changing.get(turn.message.id)
-        # If the old step's end never became durable, the new code finds that step in doubt.
+        # If the old step's outcome never became durable, the new code finds that step in doubt.
         if job is None or (turn.cause == "in-doubt" and not self.judged.may_have_lost(job)):
             raise Violation("P11", f"with the same code, somebody has to settle a turn: {turn.reason}")
         life.cluster.probes.hit("way.diverged")
@@ -244,27 +244,27 @@ class SameWay(WorkloadWithoutTotal):
         life.loop.call_later(0.1, life.scheduler.resume, turn.agent, context=Variables())
 
     def demand(self, cluster: SimulatedCluster) -> None:
-        """Every job ends.
+        """Check that every job finishes and no question stays open.
 
         Raises:
             LivenessViolation: P11.
         """
         self.switch.on = False
 
-        def at_work() -> list[str]:
+        def busy() -> list[str]:
             return [
                 host.id for life in cluster.lives.values() for host in life.hosts if host.unhandled() or host.timers
             ]
 
-        if not cluster.world.run(cluster.world.now + _DONE_NS, until=lambda: not at_work() and cluster.idle()):
-            raise LivenessViolation("P11", f"turns of {at_work()} do not end: {self.judged.newest()}")
+        if not cluster.world.run(cluster.world.now + _DONE_NS, until=lambda: not busy() and cluster.idle()):
+            raise LivenessViolation("P11", f"turns of {busy()} do not end: {self.judged.newest()}")
         listed = [asked.question for life in cluster.lives.values() for asked in life.participant.questions()]
         if listed:
             raise Violation("P11", f"all turns have ended, and these questions are still listed: {listed}")
 
 
 class Sooner(SameWay):
-    """The workload `sooner`. Beside each tree runs a lane whose pauses differ from run to run."""
+    """Workload `sooner`: each tree runs concurrently with a task whose sleeps differ on each replay."""
 
     def draw(self, random: Prng) -> Node:
         limit, how = log_uniform(random, 30, 500) / 1000, random.pick(SHAPES)

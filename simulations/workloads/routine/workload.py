@@ -80,7 +80,7 @@ class Routine(WorkloadWithoutTotal):
         return classes_with(self._additions_of(life), tallies="state-version" in self.options.additions)
 
     def take(self, agent: str) -> Agent:
-        """An agent for the ghost log. The new release can load every state."""
+        """Create an agent for the ground truth. The new release can load every state."""
         return self._make(agent, self.options.additions)
 
     def take_at(self, life: ParticipantLife, agent: str) -> Agent:

@@ -1,1 +1,1 @@
-"""Simulated stores and disks. They keep what fsync promises and nothing more, and their objects can rot."""
+"""Simulated stores, disks and database tables. Disks keep only what fsync guarantees, and objects can be corrupted."""

@@ -1,4 +1,4 @@
-"""The log of a participant in the database, as oracles see it: they read the rows themselves, without the product's statements."""
+"""The oracles' view of a participant's log in the database. It reads the rows directly, bypassing the product's SQL."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ if TYPE_CHECKING:
 
 
 class DatabaseLog(LocalDisk):
-    """The rows of one participant. They outlive its hosts."""
+    """One participant's log rows, with the interface of a local disk. They outlive the participant's processes."""
 
     def __init__(self, *arguments: Any) -> None:  # noqa: ANN401 - those of `LocalDisk`
         super().__init__(*arguments)
         self.rows = LogTables(files=self.small)
 
     def stops_with_its_process(self) -> bool:
-        """It is on another machine."""
+        """Return False: the database runs on another machine, so it never loses power with a participant."""
         return False
 
     def read(self) -> LogFiles:
-        """The records as they are now."""
+        """Return a reader of the current records."""
         return cast("LogFiles", _Records(self))
 
 
@@ -37,7 +37,8 @@ class _Records:
 
     def read(self, part: PartName, after: int) -> Iterator[Batch]:
         rows = self._log.rows.records.get(part, [])
-        if not (rows[0].first - 1 <= after <= rows[-1].last if rows else after == 0):
+        is_available = rows[0].first - 1 <= after <= rows[-1].last if rows else after == 0
+        if not is_available:
             raise CorruptLog(self._log.participant, 0, f"its {part} lack record {after + 1}")
         for row in rows:
             if row.last > after:

@@ -1,4 +1,4 @@
-"""The machine of an operator who works on a store offline: its files are in memory, and it has one thread."""
+"""Lets the offline store tools (archive, copy) run in the simulator, with in-memory files and no threads."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ if TYPE_CHECKING:
 
 
 class MemoryFile(io.BytesIO):
-    """A file for an archive."""
+    """An in-memory archive file."""
 
     def fileno(self) -> int:
-        """The file stands for its own descriptor, which only `without_files_and_threads` can read from."""
+        """Return the file itself as a fake descriptor, which is valid only within `without_files_and_threads`."""
         return cast("int", self)
 
 
 class Keyring:
-    """A keyring file with these `keys`, the newest last."""
+    """A fake keyring file that contains `keys`, newest last."""
 
     def __init__(self) -> None:
         self.keys: list[bytes] = []
@@ -49,7 +49,7 @@ def _pread(file: MemoryFile, length: int, offset: int) -> bytes:
 
 @contextmanager
 def without_files_and_threads() -> Iterator[None]:
-    """Let archives read a `MemoryFile`, and copies do one object after the other."""
+    """Patch archives to read from a `MemoryFile`, and copies to run sequentially."""
     patcher = Patcher()
     try:
         patcher.method(archive, "os", lambda _: SimpleNamespace(pread=_pread))

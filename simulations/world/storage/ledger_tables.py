@@ -1,6 +1,12 @@
-"""The tables of `protocol.postgres.cluster` in memory, and what each statement of `coordinator.runtime.database.rows` does to them.
+"""An in-memory model of the coordinator's PostgreSQL tables (`protocol.postgres.cluster`).
 
-``tests/integration/with_servers/test_ledger_rows.py`` holds each answer and each row against a real server.
+It implements the statements of `coordinator.runtime.database.rows`:
+
+* `LOOK` reads the head row (the leader's lease and log position), and the log entries after a given number.
+* `WRITE` replaces the head row and appends entries, as a compare-and-swap.
+* `SIT` registers or refreshes a *seat*, the row in which a coordinator advertises its URL. `RISE` deletes it.
+
+``tests/integration/with_servers/test_ledger_rows.py`` compares every result and row with a real server.
 """
 
 from __future__ import annotations
@@ -18,34 +24,42 @@ if TYPE_CHECKING:
 
 
 class LedgerTables:
-    """Those of a cluster that was just founded. `digest` is that of its secret and its store."""
+    """The tables of a new cluster. `digest` is the fingerprint of the cluster's secret and store."""
 
     def __init__(self, digest: bytes = b"") -> None:
         self._digest = digest
         self.head: dict[str, Any] = Head()._asdict()
-        """Each write that counts makes a new one."""
+        """The head row. Each successful write replaces this dict, so callers can detect one by identity."""
         self.dump = ""
         self.commands: dict[int, str] = {}
         self.seats: dict[str, tuple[int, str]] = {}
-        """By id: when it was seen, and its URL."""
+        """Coordinator id -> (time of its last refresh, its URL)."""
 
     def execute(self, statement: str, values: Values, now: int) -> Rows:
-        """The rows of a statement at this time of the server. Raises `UnknownStatement`."""
+        """Execute a statement at server time `now` and return its rows. Raises `UnknownStatement`."""
         fresh = {name: seat for name, seat in self.seats.items() if seat[0] > now - 3 * SEAT_NS}
-        most = LEADERS_SEATS_MAX if statement is rows.WRITE else SEATS_TOLD_MAX
-        told = [url for _, url in sorted(fresh.values(), reverse=True)[:most]]
+        limit = LEADERS_SEATS_MAX if statement is rows.WRITE else SEATS_TOLD_MAX
+        urls = [url for _, url in sorted(fresh.values(), reverse=True)[:limit]]
         match statement:
             case rows.LOOK:
-                whole = values["after"] is None
-                after = self.head["dumped"] if whole else values["after"]
+                needs_snapshot = values["after"] is None
+                after = self.head["dumped"] if needs_snapshot else values["after"]
                 entries = [entry for number, entry in self.commands.items() if number > after]
                 return [
-                    (DATA_FORMAT, self._digest, told, self.dump if whole else None, entries, *self.head.values(), None)
+                    (
+                        DATA_FORMAT,
+                        self._digest,
+                        urls,
+                        self.dump if needs_snapshot else None,
+                        entries,
+                        *self.head.values(),
+                        None,
+                    )
                 ]
             case rows.WRITE:
                 if allowed := self.allows(values):
                     self._write(values)
-                return [(allowed, "", told, None)]
+                return [(allowed, "", urls, None)]
             case rows.SIT:
                 self.seats = fresh | {values["id"]: (now, values["url"])}
             case rows.RISE:
@@ -55,7 +69,7 @@ class LedgerTables:
         return []
 
     def allows(self, values: Values) -> bool:
-        """The condition of a write."""
+        """Whether a write's expected term, lease holder and heartbeat counter match the head row."""
         return all(self.head[name] == values[f"old_{name}"] for name in ("term", "holder", "beat"))
 
     def _write(self, values: Values) -> None:

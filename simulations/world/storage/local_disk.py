@@ -1,9 +1,11 @@
-"""A participant's own disk: the owner of its folder, and the logs in it. It keeps what fsync promises and nothing more.
+"""A participant's simulated local disk, with its logs and its owner file. It keeps only what fsync guarantees.
 
-`LocalDisk` outlives the participant's lives. Each life has a `SimulatedFolder`, in place of the product's
-`participant.runtime.persistence.disk.folder.LocalFolder`. When a process ends, its machine may have lost power. Then the next life finds only
-what was synced, and a frozen process of the same name is gone, too. `FolderOfLife` dies with its process: no thread of a killed
-process continues to write.
+`LocalDisk` outlives the participant's processes. Each process gets a `SimulatedFolder` instead of the production
+`participant.runtime.persistence.disk.folder.LocalFolder`. The owner file holds an (incarnation, session) pair, which
+fences off older processes.
+
+When a process ends, its machine may also lose power. The next process can then rely only on synced data, and any frozen
+process of the same name is killed. `FolderOfLife` also stops the threads of a killed process from writing.
 """
 
 from __future__ import annotations
@@ -35,76 +37,79 @@ class LocalDisk:
     """The disk of one participant."""
 
     def __init__(self, participant: str, random: Prng, taken_over: Callable[[str, int], None]) -> None:
-        """Make an empty disk.
+        """Create an empty disk.
 
         Args:
-            participant: Its owner.
-            random: Draws what a power loss leaves.
+            participant: The id of the participant that uses it.
+            random: Decides what survives a power loss.
             taken_over: Called with each incarnation that has become durable here.
         """
         self.participant = participant
         self.owner: Life | None = None
         self.takings = 0
-        """How often the file that names the owner has changed."""
+        """Number of times that the owner file has been replaced."""
         self.logs: dict[str, SimulatedFiles] = {}
         self.small: dict[str, bytes] = {}
-        """Files beside the logs. Each is replaced as a whole, durably."""
+        """Metadata files outside the logs. Each is replaced atomically and durably."""
         self.harmed = False
         """The disk has lost something durable since its participant began to log turns."""
         self.ever_harmed = False
         self.aside: list[str] = []
-        """The parts of the log that were given up."""
+        """The parts of the log that were abandoned."""
         self.stops = 0
         """How often its machine has lost power."""
         self._random = random
         self._taken_over = taken_over
 
     def files(self, log: str) -> SimulatedFiles:
-        """A log's folder."""
-        found = self.logs.get(log)
-        if found is None:
+        """Return a log's folder, creating it on first use."""
+        files = self.logs.get(log)
+        if files is None:
             where = str(ROOT / self.participant / log)
-            found = self.logs[log] = SimulatedFiles(self._random, where)
-        return found
+            files = self.logs[log] = SimulatedFiles(self._random, where)
+        return files
 
     def base(self) -> TurnBase | None:
-        """The base of the log of turns."""
+        """Return the record that says where the turn log starts, or None if there is none."""
         return decode_base(self.small[BASE_NAME], BASE_NAME) if BASE_NAME in self.small else None
 
     def take(self, life: Life) -> int:
-        """Replace the owner's file durably. Returns its number."""
+        """Replace the owner file durably, and return its new version number."""
         self.owner = life
         self.takings += 1
         self._taken_over(self.participant, life.incarnation)
         return self.takings
 
     def stops_with_its_process(self) -> bool:
-        """A process has ended: draw whether its machine has lost power, too. Without logs there is nothing to lose."""
+        """Decide at random whether a process's exit is also a power loss. Without logs there is nothing to lose."""
         return bool(self.logs) and self._random.chance(1, 2)
 
     def machine_stopped(self) -> None:
-        """Lose power. No process that writes here may survive: it would write behind the end of files that are shorter now."""
+        """Lose power. Kill all writers first, or they would append past the end of the truncated files."""
         self.stops += 1
         for files in self.logs.values():
             files.lose_power()
 
     def set_aside(self, part: str, *, without: str) -> None:
-        """Give up a part of the log, and delete a file beside it, durably."""
+        """Durably abandon a part of the log, and delete the metadata file `without`."""
         self.small.pop(without, None)
         self.aside.append(part)
 
     def read(self) -> LogFiles:
         """The log as a process would find it now. Raises `CorruptLog`."""
-        found = LogFiles(self.files(LOG_NAME), None)
-        found.open()
-        return found
+        log = LogFiles(self.files(LOG_NAME), None)
+        log.open()
+        return log
 
-    # --- what no fsync keeps from happening ---------------------------------------------------------------------------
+    # --- loss of durable data -----------------------------------------------------------------------------------------
 
     def lose(self, how: int) -> bool:
-        """Lose what was durable: all of it (0), the log (1), the base of its turns (2), or its oldest turns (3). Returns whether there was any."""
-        found = self.logs.get(LOG_NAME)
-        if BASE_NAME not in self.small or found is None or not found.names():
+        """Destroy durable data, and return whether there was any.
+
+        `how` selects everything (0), the log (1), the turn log's base record (2) or the oldest turns (3).
+        """
+        files = self.logs.get(LOG_NAME)
+        if BASE_NAME not in self.small or files is None or not files.names():
             return False
         if how == 0:
             self.lose_all()
@@ -118,7 +123,7 @@ class LocalDisk:
         return True
 
     def lose_all(self) -> bool:
-        """An empty disk takes its place; whether there was anything on it."""
+        """Replace the disk with an empty one, and return whether it was in use."""
         lost = self.owner is not None
         self.logs.clear()
         self.small.clear()
@@ -129,19 +134,19 @@ class LocalDisk:
     def rot(self, *, oldest: bool = False) -> bool:
         """Flip a bit in durable turns, but not in the log's last write, where it would look like a torn write.
 
-        Input and steps in the same batch stay whole, and must still be read.
+        Input and steps in the same batch stay intact, and must still be readable.
         """
-        found = self.logs.get(LOG_NAME)
-        if BASE_NAME not in self.small or found is None:
+        files = self.logs.get(LOG_NAME)
+        if BASE_NAME not in self.small or files is None:
             return False
         try:
-            turns = list(_turns_in(found))
+            turns = list(_turns_in(files))
         except CorruptLog:
             return False
         if not turns:
             return False
         name, start, size = turns[0] if oldest else self._random.pick(turns)
-        found.flip_bit(name, start + self._random.below(size), self._random.below(8))
+        files.flip_bit(name, start + self._random.below(size), self._random.below(8))
         self.harmed = self.ever_harmed = True
         return True
 
@@ -164,7 +169,7 @@ class SimulatedFolder:
     def __init__(self, disk: LocalDisk) -> None:
         self.disk = disk
         self.path: Path | None = ROOT / disk.participant
-        """The path that people are shown. None: the folder has no place for files other than logs."""
+        """The path shown in messages. None means that the folder can hold only logs."""
         self._life: Life | None = None
         self._taking = 0
         self.space = DiskSpace()
@@ -221,7 +226,7 @@ class FolderOfLife(SimulatedFolder):
         self.dead = False
 
     def look_alive(self) -> None:
-        """Raise if the process is dead. Each call comes here first."""
+        """Raise `ProcessDied` if the process is dead."""
         if self.dead:
             raise ProcessDied
 

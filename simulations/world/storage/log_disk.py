@@ -1,7 +1,7 @@
-"""A folder of logs or journals on a simulated disk that can lose power, be killed between any two operations, and fail to sync.
+"""A simulated folder of logs or journals, with power loss, crashes between any two operations, and failing syncs.
 
-`SimulatedFiles` keeps for each file what a power loss would leave for certain (the synced bytes) and what is only in the
-page cache. A power loss keeps a random length of the unsynced rest, with random sectors of it never written.
+For each file, `SimulatedFiles` tracks which bytes are synced and which are only in the page cache. A power loss keeps a
+random prefix of the unsynced bytes, and zeroes random sectors of that prefix.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ SECTOR: Final = 512
 
 
 class ProcessDied(BaseException):
-    """The simulated process ends here. It is no Exception, because the Raft library catches those."""
+    """The simulated process dies here. This is not an `Exception`, because the Raft library would catch that."""
 
 
 @dataclass(slots=True)
 class Unsynced:
-    """The bytes that a file has got since its last sync."""
+    """Tracks the fate of the bytes written to a file since its last sync."""
 
     lost: bool = False
-    """The power or the next sync has failed first, so any of them may be gone."""
+    """Whether a power loss or a failed sync came first, so that any of these bytes may be gone."""
 
 
 @dataclass(slots=True)
@@ -43,7 +43,7 @@ class _File:
     unsynced: Unsynced = field(default_factory=Unsynced)
 
     def settle(self, *, lost: bool) -> None:
-        """What was unsynced is durable now, or perhaps gone."""
+        """Record whether the unsynced bytes became durable, and start tracking the next ones."""
         self.unsynced.lost, self.unsynced = lost, Unsynced()
 
 
@@ -62,11 +62,11 @@ class SimulatedFiles:
         self.die_at: int | None = None
         """The operation at which the process dies, before it takes effect or in the middle of it."""
         self.fail_next_sync = 0
-        """An errno: the next sync reports it and drops what was unsynced, as Linux does; the one after would succeed."""
+        """If set, the next sync fails with this errno and drops the unsynced data, as on Linux. A retry succeeds."""
         self.fail_next_append = 0
-        """An errno: the next write stops in the middle and reports it."""
+        """If set, the next write stops halfway and fails with this errno."""
 
-    # Calls of processes.
+    # Operations called by processes.
 
     def names(self) -> list[str]:
         return sorted(self._files)
@@ -83,7 +83,7 @@ class SimulatedFiles:
         return self._files[name]
 
     def create(self, name: str, data: bytes) -> None:
-        """See `Files.create`. A process that dies here leaves the file or does not."""
+        """See `Files.create`. If the process dies here, the file may or may not exist."""
         dies = self._dies_here()
         if self.fail_next_sync:
             number, self.fail_next_sync = self.fail_next_sync, 0
@@ -96,7 +96,7 @@ class SimulatedFiles:
             raise ProcessDied
 
     def replace(self, name: str, data: bytes) -> None:
-        """See `Files.replace`. A process can die before the new name, before the name is durable, or after that."""
+        """See `Files.replace`. The process can die before the rename, before it is durable, or afterwards."""
         self._step()
         old = self._files.get(name)
         self.put(name, data)
@@ -136,7 +136,7 @@ class SimulatedFiles:
         file = self._files[name]
         if self.fail_next_sync:
             number, self.fail_next_sync = self.fail_next_sync, 0
-            # The pages are marked clean, and the disk has nothing of them.
+            # The pages are marked clean although they never reached the disk.
             file.content[file.synced :] = bytes(len(file.content) - file.synced)
             file.settle(lost=True)
             raise OSError(number, "simulated")
@@ -162,7 +162,7 @@ class SimulatedFiles:
     # Faults.
 
     def lose_power(self) -> None:
-        """Lose power: a random length of the unsynced rest stays, with random sectors of it never written."""
+        """Lose power: keep a random prefix of each file's unsynced bytes, with random sectors zeroed."""
         self.die_at = None
         while self._renamed:
             name, to, old = self._renamed.pop()
@@ -185,7 +185,7 @@ class SimulatedFiles:
         self.die_at = self.operations + operations
 
     def unsynced(self) -> list[Unsynced]:
-        """What is written and not durable at this moment."""
+        """Return a tracker for each file that currently has unsynced bytes."""
         return [file.unsynced for file in self._files.values() if file.synced < len(file.content)]
 
     def older_bytes(self, name: str) -> int:
@@ -198,7 +198,7 @@ class SimulatedFiles:
         self._files[name].content[byte] ^= 1 << bit
 
     def put(self, name: str, data: bytes) -> None:
-        """Put a durable file there."""
+        """Create or overwrite a file durably, without faults."""
         self._files[name] = _File(bytearray(data), len(data))
 
     def delete(self, name: str) -> None:
@@ -210,10 +210,10 @@ class SimulatedFiles:
         self._files.clear()
 
     def copy(self) -> SimulatedFiles:
-        """A copy of the disk, for a trial."""
-        twin = SimulatedFiles(self._prng, self.where)
-        twin._files = {name: _File(bytearray(f.content), f.synced) for name, f in self._files.items()}
-        return twin
+        """Return an independent copy of the folder."""
+        clone = SimulatedFiles(self._prng, self.where)
+        clone._files = {name: _File(bytearray(f.content), f.synced) for name, f in self._files.items()}
+        return clone
 
     def _step(self) -> None:
         if self._dies_here():

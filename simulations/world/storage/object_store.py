@@ -1,12 +1,13 @@
 """An object store in virtual time. Its puts are create-only; they may fail, hang, or succeed without an answer.
 
 There are two kinds:
-  * *Remote*: what is visible is durable. A put continues when its process dies, and one that timed out may arrive seconds later.
-  * *Disk*: the product's own filesystem store over a `SimulatedDisk`. Each process has a store object of its own, and all share one
-    folder. What is visible need not be durable yet. Calls can fail in the middle, a process can die between any two calls, and a
-    power cut keeps what was synced.
+  * *Remote*: visible objects are durable. A put continues after its process dies, and one that timed out may arrive
+    seconds later.
+  * *Disk*: the production filesystem store on a `SimulatedDisk`. Each process has its own store instance, and all share
+    one folder. Visible objects may not be durable yet. Calls can fail midway, a process can die between any two system
+    calls, and only synced data is sure to survive a power cut.
 
-Objects may be damaged while they are written, while they are stored, and while they are read (`simulations.world.storage.store_rot`).
+Objects can be corrupted ("rot") on write, at rest or on read; see `simulations.world.storage.store_rot`.
 """
 
 from __future__ import annotations
@@ -47,14 +48,13 @@ if TYPE_CHECKING:
     from simulations.world.probes import Probes
 
 STRAGGLERS: Final = 16
-"""One operation in so many takes up to 30 times as long as the others, so objects become durable in any order."""
+"""One in this many operations takes up to 30 times longer, so that objects become durable in any order."""
 OPERATION_NS_MAX: Final = 5 * SECOND
-"""Longest time that a call hangs. Shorter than the drivers' own limits: their tests cover a store that hangs for a minute."""
+"""Maximum duration of a call. It is below the drivers' default timeouts; their own tests cover longer hangs."""
 SLOW: Final = 40
-"""How many times slower the store is while a fault says so."""
-logging.getLogger("protocol.storage.repair").addHandler(
-    logging.NullHandler()
-)  # its warnings are counted as probes here
+"""Slowdown factor during the ``store-slow`` fault."""
+# Repairs are counted as probes, so their warnings are not needed.
+logging.getLogger("protocol.storage.repair").addHandler(logging.NullHandler())
 ANSWERS: Final = ("429 Too Many Requests", "503 Slow Down", "500 Internal Error")
 """Errors of a remote store that refuses an operation."""
 OLDER_MAX: Final = 8
@@ -63,7 +63,7 @@ _ROOT: Final = "/store"
 
 
 def minted(seed: int, cluster: str) -> str:
-    """The identity with which a cluster's store is made."""
+    """Return the deterministic cluster identity for a new store."""
     return blake3(f"identity {seed} {cluster}".encode()).hexdigest(length=IDENTITY_CHARS // 2)
 
 
@@ -90,18 +90,18 @@ class SimulatedStore:
         self.crash: Callable[[str], None] | None = None
         self.fail = 0
         self.unheard = 0
-        """Chances in 1,000 that a put fails, or reports an error although it succeeded."""
+        """Probabilities, per 1,000, that an operation fails, and that a put succeeds but its response is lost."""
         self.busy = 0
-        """Chances in 1,000 that an operation is refused for a while (429, 503, 500)."""
+        """Probability, per 1,000, of a transient error (429, 503, 500)."""
         self.hang = 0
-        """Chances in 1,000 that a put gets no answer, and arrives later or never."""
+        """Probability, per 1,000, that a request times out, and takes effect later or never."""
         self.lose_delete = 0
-        """Chances in 1,000 that a removal or replacement is confirmed but not carried out."""
+        """Probability, per 1,000, that a delete or replace is acknowledged but not applied."""
         self.rot_upload = self.rot_manifest = self.rot_read = 0
-        """Chances in 1,000: any object is damaged while it is written; a manifest is; any object is while it is read."""
+        """Probabilities, per 1,000, of corruption in any write, in a manifest write, and in a read."""
         self.fsync_fails = 0
         self.die_in_put = 0
-        """Chances in 1,000 that a sync fails, and that the process dies in a system call of a put (disk only)."""
+        """Probabilities, per 1,000, that a sync fails, and that the process dies during a put (disk only)."""
         self.down: set[str] = set()
         """Processes that cannot reach the store; "" stands for all. Only looked up, never iterated."""
         self.slow = 0
@@ -109,7 +109,7 @@ class SimulatedStore:
         """Key of each object that was ever visible -> since when."""
         self.spoiled = Spoiled()
         self.removed: dict[str, bytes] = {}
-        """Objects that the collector has deleted or repacked, as they were before. `meant` and `image` still show them."""
+        """Previous contents of objects that the collector deleted or repacked. `meant` and `image` still show them."""
         self.collected: Callable[[str], None] = lambda _: None
         self._rot_random = stream(options.seed, "rot")
         self._memory = OpenMemory(cluster)
@@ -117,9 +117,9 @@ class SimulatedStore:
         self._stores: dict[str, FilesystemStore] = {}
         if options.disk:
             self._disk = SimulatedDisk()
-            whole = FilesystemStore(_ROOT, cluster, system=self._disk)
-            whole.check_openable(writable=True)
-            self.identity = ensure_format(whole, cluster, mint=lambda: minted(options.seed, cluster))
+            store = FilesystemStore(_ROOT, cluster, system=self._disk)
+            store.check_openable(writable=True)
+            self.identity = ensure_format(store, cluster, mint=lambda: minted(options.seed, cluster))
         else:
             self.identity = ensure_format(self._memory, cluster, mint=lambda: minted(options.seed, cluster))
 
@@ -130,7 +130,7 @@ class SimulatedStore:
                 self._memory.put(key, data)
                 self._seen[key] = 0
 
-    # --- looking ------------------------------------------------------------------------------------------------------
+    # --- views for oracles --------------------------------------------------------------------------------------------
 
     @property
     def objects(self) -> ObjectStore:
@@ -140,7 +140,7 @@ class SimulatedStore:
         return FilesystemStore(_ROOT, self._cluster, system=self._disk.everything())
 
     def visible(self, key: str) -> bytes | None:
-        """An object as everybody sees it now; None: there is none. It is the same bytes object until the object is written again."""
+        """Return an object's visible bytes, or None. The same bytes instance is returned until the next write."""
         if self._disk is None:
             return self._memory.find(key)
         return self._disk.find(f"{self._cluster}/{key}")
@@ -150,7 +150,7 @@ class SimulatedStore:
         return list(self._keys(durable=False))
 
     def durable(self, key: str) -> bytes | None:
-        """Keys of the objects that a power cut at this moment is certain to leave."""
+        """Return the bytes of an object that are certain to survive a power cut now, or None."""
         if self._disk is None:
             return self._memory.find(key)
         return self._disk.find_durable(f"{self._cluster}/{key}")
@@ -162,7 +162,7 @@ class SimulatedStore:
 
     @property
     def meant(self) -> StoreView:
-        """A live view of all visible objects, with damaged ones as they were written: for judging what an epoch means."""
+        """A live view of all objects as they were written, ignoring corruption, for checking an epoch's content."""
         return StoreView(self.visible, lambda: self._keys(durable=False), self.removed, self.spoiled.meant)
 
     def image(self, also: Mapping[str, bytes] | None = None) -> StoreView:
@@ -184,9 +184,9 @@ class SimulatedStore:
         return RottenReader(self, self.objects, self._rot_random)
 
     def stale(self, behind_ns: int) -> ObjectStore:
-        """The store with listings that are so much out of date."""
-        then = self._world.now - behind_ns
-        return StaleListing(self.objects, frozenset(key for key, since in self._seen.items() if since <= then))
+        """Return a view of the store whose listings are `behind_ns` out of date."""
+        cutoff = self._world.now - behind_ns
+        return StaleListing(self.objects, frozenset(key for key, since in self._seen.items() if since <= cutoff))
 
     def is_spoiled(self, key: str) -> bool:
         """Whether an object differs from what was written."""
@@ -197,16 +197,16 @@ class SimulatedStore:
         folder = key.partition("/")[0]
         others = [other for other in self._seen if other != key and other.partition("/")[0] == folder]
         objects = self.meant
-        found = []
+        contents = []
         for other in others[-OLDER_MAX:]:
             try:
-                found.append(objects.get(other, size_max=1 << 40))
+                contents.append(objects.get(other, size_max=1 << 40))
             except StoreError:
                 continue
-        return found
+        return contents
 
     def is_durable(self, key: str) -> bool:
-        """Whether a power cut at this moment leaves this object whole."""
+        """Whether this object would survive a power cut intact."""
         data = self.durable(key)
         return data is not None and data == self.visible(key)
 
@@ -225,7 +225,7 @@ class SimulatedStore:
         return "" in self.down or who in self.down
 
     def trouble(self, who: str, operation: str, key: str) -> StoreError | None:
-        """The error with which an operation that begins now fails before it has an effect; None: it does not."""
+        """Return an injected error that fails this operation before it takes effect, or None."""
         if self.unreachable(who):
             self._probes.hit("store.down")
             return StoreError(operation, key, "connection refused", errno_name="ECONNREFUSED")
@@ -312,7 +312,7 @@ class SimulatedStore:
         finally:
             if repacked is not None and key in self.spoiled.meant and self.visible(key) == repacked:
                 self.spoiled.meant[key] = repacked
-            # The driver would take a violation in its thread for a failure of the store.
+            # Run the oracle as a separate event: in this thread the driver would mistake a violation for a store error.
             self._world.after(0, self._random, self.collected, key)
         self._probes.hit("collector.deleted" if repacked is None else "collector.repacked")
 
@@ -361,21 +361,23 @@ class SimulatedStore:
 
     def rot(self) -> bool:
         """Damage one of the stored objects."""
-        there = list(self._seen)
+        keys = list(self._seen)
         random = self._rot_random
-        return bool(there) and self.spoil(there[random.below(len(there))])
+        return bool(keys) and self.spoil(keys[random.below(len(keys))])
 
     def spoil(self, key: str) -> bool:
-        """Damage this object in a way that is drawn. Returns whether it is damaged now."""
+        """Damage this object in a random way. Return False if it does not exist."""
         assert key != FORMAT_KEY
         random = self._rot_random
-        how = HOWS[random.below(len(HOWS))]
+        damage = HOWS[random.below(len(HOWS))]
         try:
             data = self.objects.get(key, size_max=1 << 40)
         except ObjectMissing:
             return False  # a power cut or an earlier fault has removed it
         self.spoiled.note(key, data)
-        wrong = None if how == "gone" else damaged(random, how, data, self.older_than(key) if how == "old" else ())
+        wrong = (
+            None if damage == "gone" else damaged(random, damage, data, self.older_than(key) if damage == "old" else ())
+        )
         if self._disk is None:
             if wrong is None:
                 self._memory.delete(key)
@@ -388,7 +390,7 @@ class SimulatedStore:
         return True
 
     def died(self, who: str) -> None:
-        """A process has ended: forget what its store object remembered."""
+        """Discard a dead process's store instance, including its caches."""
         self._stores.pop(who, None)
 
     def power_cut(self) -> bool:

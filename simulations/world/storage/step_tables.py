@@ -1,4 +1,9 @@
-"""The tables ``cleancut_ledgers`` and ``cleancut_steps`` in memory, for `simulations.world.storage.tables`."""
+"""An in-memory model of the effect ledger's PostgreSQL tables, ``cleancut_ledgers`` and ``cleancut_steps``.
+
+`simulations.world.storage.tables` looks statements up in `STATEMENTS` by their exact text. A *token* is a step id. A
+*fence* is the newest incarnation that has opened the ledger; changes from older ones are rejected. A *gap* is a period
+whose step records may have been lost.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +28,7 @@ if TYPE_CHECKING:
 Values: TypeAlias = dict[str, Any]
 Rows: TypeAlias = list[tuple[Any, ...]]
 REFUSED: Final = "the effect ledger refuses"
-"""In the reason for which a process ends, unless somebody has settled its step."""
+"""Marks the error for a rejected step outcome, unless an operator had settled the step. An oracle matches this text."""
 
 
 class Failed(Exception):
@@ -31,7 +36,11 @@ class Failed(Exception):
 
 
 class Step(NamedTuple):
-    """A row of ``cleancut_steps``."""
+    """A row of ``cleancut_steps``.
+
+    `lasts` is the step's retention class. `closed_after` and `closed_in` are the epoch and incarnation at which it was
+    closed; `closed_after` is -1 while it is open. `data` is the encoded `Entry`.
+    """
 
     token: str
     version: int
@@ -53,7 +62,7 @@ class Step(NamedTuple):
 
     @property
     def rank(self) -> tuple[int, int]:
-        """Of two rows with one token, a move keeps the one with the higher rank."""
+        """Precedence when an imported row has the same step id as an existing one: the higher rank wins."""
         return {"released": 0, "done": 2, "failed": 2}.get(self.state, 1), self.claimed_at
 
 
@@ -72,17 +81,17 @@ class StepTables:
     def __init__(self) -> None:
         self.made = False
         self.ledgers: dict[str, Ledger] = {}
-        """By the cluster's name."""
+        """Cluster name -> its ledger row."""
         self.rows: dict[str, dict[str, Step]] = {}
-        """By the cluster's identity, and token."""
+        """Cluster identity -> step id -> row."""
 
     def make(self, _values: Values) -> None:
         """Create the tables."""
         self.made = True
 
     def _ours(self, values: Values) -> list[Ledger]:
-        found = self.ledgers.get(_cluster(values))
-        return [] if found is None else [found]
+        ledger = self.ledgers.get(_cluster(values))
+        return [] if ledger is None else [ledger]
 
     def _of(self, values: Values) -> dict[str, Step]:
         return self.rows.get(values["ledger"], {})
@@ -99,14 +108,14 @@ class StepTables:
             ledger.gap = "" if ledger.gap in values["names"] else ledger.gap
 
     def _note_gap(self, values: Values) -> Rows:
-        found: Rows = [(ledger.gap,) for ledger in self._ours(values)]
-        if found != [("",)]:
-            return found
+        gaps: Rows = [(ledger.gap,) for ledger in self._ours(values)]
+        if gaps != [("",)]:
+            return gaps
         (ledger,) = self._ours(values)
         ledger.gap = values["gap"]
         for name in ledger.fences:
             self.rows[name] = {token: row for token, row in self.rows[name].items() if row.state != "released"}
-        return [(ledger.gap,), *found]
+        return [(ledger.gap,), *gaps]
 
     def _count(self, values: Values) -> Rows:
         closed = (row for row in self._of(values).values() if _is_closed(row, values))
@@ -126,18 +135,21 @@ class StepTables:
             )
 
     def _page(self, values: Values, *, fits: _Condition, key: list[str], down: bool, later: bool) -> Rows:
-        found = [
+        matches = [
             (tuple(getattr(row, name) for name in key), row) for row in self._of(values).values() if fits(row, values)
         ]
         if later:
             last = tuple(values[name] for name in key)
-            found = [(place, row) for place, row in found if (place < last if down else place > last)]
-        return first_bytes([place + row.sent for place, row in sorted(found, reverse=down)[: values["rows"]]], 8 * MIB)
+            matches = [(position, row) for position, row in matches if (position < last if down else position > last)]
+        return first_bytes(
+            [position + row.sent for position, row in sorted(matches, reverse=down)[: values["rows"]]], 8 * MIB
+        )
 
     def change(self, values: Values) -> Rows:
-        """The function ``cleancut_change_steps``. If it raises `Failed`, it has changed nothing."""
-        (ledger,), name = self._ours(values), values["ledger"]
-        # It works on copies, which count only if it comes to its end.
+        """Model the stored function ``cleancut_change_steps``. If it raises `Failed`, nothing has changed."""
+        (ledger,) = self._ours(values)
+        name = values["ledger"]
+        # Work on copies and store them at the end, so that the function is atomic like a transaction.
         rows, fence = dict(self._of(values)), ledger.fences.get(name, 0)
         answers: Rows = []
         columns: tuple[Any, ...] = (None, None, None)  # the function does not clear these between two changes
@@ -147,8 +159,8 @@ class StepTables:
                 outcome, amount = "fenced", fence
             elif change.what in {"put", "end"}:
                 if not _put(rows, change, values["entries"]):
-                    there = rows.get(change.token or "")
-                    amount, *rest, data = (None,) * 5 if there is None else there.sent
+                    existing = rows.get(change.token or "")
+                    amount, *rest, data = (None,) * 5 if existing is None else existing.sent
                     outcome, columns = "other" if amount != change.version else None, tuple(rest)
                 if outcome is None and change.expected is None and change.kind == "step" and ledger.gap:
                     outcome, data = "gap", ledger.gap.encode()
@@ -169,7 +181,7 @@ class StepTables:
 
 
 def _why_no_end(outcome: str, row: Step | None) -> str:
-    """The server has one sentence for all causes. The oracle has to tell them apart."""
+    """Explain why a step's outcome was rejected. The real server has one message, but the oracle needs the cause."""
     if outcome == "fenced":
         return f"has ended in an incarnation that {REFUSED}"
     if row is not None and msgspec.msgpack.decode(row.data, type=Entry).settled:
@@ -208,24 +220,24 @@ def _mark(rows: dict[str, Step], change: Any) -> None:  # noqa: ANN401 - a `Chan
 
 def _sweep(rows: dict[str, Step], change: Any) -> int:  # noqa: ANN401 - as above
     if change.what == "reopen":
-        found = [
+        matches = [
             row for row in rows.values() if row.closed_after >= change.epoch and row.closed_in < change.incarnation
         ]
-        rows.update((row.token, row._replace(closed_after=-1)) for row in found[: change.most])
+        rows.update((row.token, row._replace(closed_after=-1)) for row in matches[: change.most])
     else:
-        found = [row for row in rows.values() if row.lasts <= change.lasts and 0 <= row.closed_after < change.epoch]
-        for row in found[: change.most]:
+        matches = [row for row in rows.values() if row.lasts <= change.lasts and 0 <= row.closed_after < change.epoch]
+        for row in matches[: change.most]:
             del rows[row.token]
-    return len(found[: change.most])
+    return len(matches[: change.most])
 
 
-def first_bytes(rows: Rows, most: int) -> Rows:
-    """The rows that have fewer than so many bytes ahead of them. The last column has the bytes."""
-    ahead = 0
+def first_bytes(rows: Rows, limit: int) -> Rows:
+    """Return leading rows until their payloads (the last column) reach `limit` bytes."""
+    total = 0
     for number, row in enumerate(rows):
-        if ahead >= most:
+        if total >= limit:
             return rows[:number]
-        ahead += len(row[-1])
+        total += len(row[-1])
     return rows
 
 
@@ -264,17 +276,20 @@ _SEARCHES: Final[dict[str, tuple[str, _Condition]]] = {
         ),
     ),
 }
-"""Condition -> the column that orders its rows before the token does, and what it means."""
+"""SQL condition -> (column to sort by before the step id, equivalent Python predicate)."""
 
 
 def _pages() -> Iterator[tuple[str, _Statement]]:
     """The statements for the first page of each search, and for its later ones."""
-    for where, (by, fits) in _SEARCHES.items():
-        key, down = [by, "token"] if by else ["token"], by == "claimed_at"
-        names, order = ", ".join(key), ", ".join(f"{each} DESC" if down else each for each in key)
-        after = f" AND ({names}) {'<' if down else '>'} ({', '.join(f'%({each})s' for each in key)})"
+    for where, (sort_column, predicate) in _SEARCHES.items():
+        key, descending = [sort_column, "token"] if sort_column else ["token"], sort_column == "claimed_at"
+        names = ", ".join(key)
+        order = ", ".join(f"{column} DESC" if descending else column for column in key)
+        placeholders = ", ".join(f"%({column})s" for column in key)
+        comparison = "<" if descending else ">"
+        after = f" AND ({names}) {comparison} ({placeholders})"
         for later in ("", after):
-            page = partial(StepTables._page, fits=fits, key=key, down=down, later=bool(later))
+            page = partial(StepTables._page, fits=predicate, key=key, down=descending, later=bool(later))
             yield step_rows._PAGE.format(key=names, order=order, where=where + later), page
 
 
@@ -291,7 +306,7 @@ STATEMENTS: Final[dict[str, _Statement]] = {
         StepTables._name
     ),
     f"UPDATE cleancut_ledgers SET names = names || %(name)s::text WHERE {_OUR_LEDGER}": StepTables._stand_for,
-    database._LOSSES: lambda tables, values: [(next((each.gap for each in tables._ours(values)), None), False)],
+    database._LOSSES: lambda tables, values: [(next((ledger.gap for ledger in tables._ours(values)), None), False)],
     f"UPDATE cleancut_ledgers SET gap = '' WHERE {_OUR_LEDGER} AND gap = ANY(%(names)s)": StepTables._close_gap,
     database._GAP: StepTables._note_gap,
     f"SELECT {step_rows._COLUMNS} {step_rows._OURS} AND token = %(token)s": lambda tables, values: [
@@ -302,4 +317,4 @@ STATEMENTS: Final[dict[str, _Statement]] = {
     step_rows._ADD: StepTables._add,
     **dict(_pages()),
 }
-"""Text -> what the statement does."""
+"""SQL text -> its implementation."""

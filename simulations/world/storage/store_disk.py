@@ -1,11 +1,11 @@
-"""A simulated disk under the product's filesystem store. It keeps what fsync really promises.
+"""A simulated disk for the production filesystem store. It keeps only what fsync guarantees.
 
-Written bytes are in the cache. Only `sync` of a file makes its bytes durable, and only `sync` of a folder makes the names in it
-durable. A power cut keeps what is durable. Of the rest it keeps, drops, tears or garbles a random part. After a sync that failed
-the pages are lost but count as clean, so the next sync reports success (Rebello et al. 2020).
+Writes go to the page cache. Syncing a file makes its bytes durable, and syncing a folder makes its entries durable. A
+power cut keeps durable data, and randomly keeps, drops, truncates or garbles the rest. After a failed sync the pages
+are lost but marked clean, so the next sync reports success (Rebello et al. 2020).
 
-It replaces `protocol.storage.system.SystemCalls`. Folders and files are numbers here; no real file is touched. It does not
-simulate several disks, quotas or file times (all files are as old as the world).
+It replaces `protocol.storage.system.SystemCalls`, and touches no real file. It does not simulate multiple disks, quotas
+or file times (all timestamps are zero).
 """
 
 from __future__ import annotations
@@ -43,8 +43,8 @@ class _Folder:
         self.changed: dict[str, None] = {}
         """Names that may not be durable yet. A sync looks at these only."""
         self.lost: dict[str, _File | _Folder | None] = {}
-        """Changes that a failed sync has lost. They count as clean until something else in the folder changes, because a file
-        system writes a folder's block whole."""
+        """Changes lost by a failed sync. They count as clean until the folder changes again, because a file system
+        rewrites the entire directory block."""
 
     def note(self, *names: str) -> None:
         """Mark these names as changed."""
@@ -56,8 +56,8 @@ class SimulatedDisk(SystemCalls):
     """One disk.
 
     Attributes:
-        trouble: Called before each system call with its name. An errno fails the call, 0 lets it pass. It may raise, if the
-            process dies in the middle.
+        trouble: Called with the name of each system call before it runs. Returns an errno to fail the call, or 0. It
+            may also raise, to simulate the death of the process.
         calls: Number of system calls so far.
     """
 
@@ -70,7 +70,7 @@ class SimulatedDisk(SystemCalls):
         self._temporary = 0
 
     def is_folder(self, descriptor: int) -> bool:
-        """The file or folder of a descriptor."""
+        """Whether a descriptor refers to a folder."""
         return isinstance(self._open[descriptor], _Folder)
 
     # --- power cuts ---------------------------------------------------------------------------------------------------
@@ -79,7 +79,7 @@ class SimulatedDisk(SystemCalls):
         """A copy of the disk after a power cut at this moment.
 
         Args:
-            random: Draws what happens to all that is not durable. None: all of it is lost, the worst case.
+            random: Decides what happens to unsynced data. With None, all of it is lost.
         """
         disk = SimulatedDisk()
         disk.root = _folder_after_cut(self.root, random, {})
@@ -89,10 +89,10 @@ class SimulatedDisk(SystemCalls):
         """Change a file without a system call, in the cache and on the platter; None: remove it."""
         *folders, name = path.strip("/").split("/")
         folder = self.root
-        for each in folders:
-            found = folder.entries[each]
-            assert isinstance(found, _Folder), f"{each} of {path} is no folder"
-            folder = found
+        for part in folders:
+            node = folder.entries[part]
+            assert isinstance(node, _Folder), f"{part} of {path} is no folder"
+            folder = node
         if data is None:
             folder.entries.pop(name)
             folder.durable.pop(name, None)
@@ -104,30 +104,30 @@ class SimulatedDisk(SystemCalls):
             file.durable = data
 
     def everything(self) -> SimulatedDisk:
-        """A copy of the disk with all that is visible, for readers that must not change this one."""
+        """Return a fault-free view of the same files, with its own descriptors and call counter."""
         disk = SimulatedDisk()
         disk.root = self.root
         return disk
 
-    # --- for judges ---------------------------------------------------------------------------------------------------
+    # --- for oracles --------------------------------------------------------------------------------------------------
 
     def find(self, path: str) -> bytes | None:
         """The visible bytes of a file; None: there is no such file."""
-        found: _File | _Folder | None = self.root
+        node: _File | _Folder | None = self.root
         for name in path.split("/"):
-            if not isinstance(found, _Folder):
+            if not isinstance(node, _Folder):
                 return None
-            found = found.entries.get(name)
-        return found.data if isinstance(found, _File) else None
+            node = node.entries.get(name)
+        return node.data if isinstance(node, _File) else None
 
     def find_durable(self, path: str) -> bytes | None:
         """The bytes of a file after the worst power cut at this moment, as in `image`."""
-        found: _File | _Folder | None = self.root
+        node: _File | _Folder | None = self.root
         for name in path.split("/"):
-            if not isinstance(found, _Folder):
+            if not isinstance(node, _Folder):
                 return None
-            found = found.durable.get(name)
-        return (found.durable or b"") if isinstance(found, _File) else None
+            node = node.durable.get(name)
+        return (node.durable or b"") if isinstance(node, _File) else None
 
     def paths(self, *, durable: bool) -> Iterator[str]:
         """All files by path. With `durable` only those that the worst power cut leaves."""
@@ -141,22 +141,22 @@ class SimulatedDisk(SystemCalls):
         if number:
             raise OSError(number, os.strerror(number))
 
-    def _opened(self, what: _File | _Folder) -> int:
+    def _opened(self, node: _File | _Folder) -> int:
         self._descriptor += 1
-        self._open[self._descriptor] = what
+        self._open[self._descriptor] = node
         return self._descriptor
 
     def _folder(self, descriptor: int) -> _Folder:
-        found = self._open[descriptor]
-        if not isinstance(found, _Folder):
+        node = self._open[descriptor]
+        if not isinstance(node, _Folder):
             raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR))
-        return found
+        return node
 
     def _file(self, descriptor: int) -> _File:
-        found = self._open[descriptor]
-        if not isinstance(found, _File):
+        node = self._open[descriptor]
+        if not isinstance(node, _File):
             raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR))
-        return found
+        return node
 
     def open_root(self, path: str) -> int:
         """Open the root: any path is this disk's root."""
@@ -167,20 +167,20 @@ class SimulatedDisk(SystemCalls):
         """Open a folder in a folder."""
         self._begin("open_folder")
         parent = self._folder(folder)
-        found = parent if name == "." else parent.entries.get(name)
-        if found is None:
+        node = parent if name == "." else parent.entries.get(name)
+        if node is None:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT))
-        if not isinstance(found, _Folder):
+        if not isinstance(node, _Folder):
             raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR))
-        return self._opened(found)
+        return self._opened(node)
 
     def open_file(self, name: str, folder: int) -> int:
         """Open a file for reading."""
         self._begin("open_file")
-        found = self._folder(folder).entries.get(name)
-        if found is None:
+        node = self._folder(folder).entries.get(name)
+        if node is None:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT))
-        return self._opened(found)
+        return self._opened(node)
 
     def create_file(self, name: str, folder: int) -> int:
         """Create a file."""
@@ -218,29 +218,29 @@ class SimulatedDisk(SystemCalls):
 
     def sync(self, descriptor: int) -> None:
         """Make the cached bytes or names durable. If that fails, they are lost and count as clean."""
-        what = self._open[descriptor]
+        node = self._open[descriptor]
         try:
-            self._begin("sync_folder" if isinstance(what, _Folder) else "sync_file")
+            self._begin("sync_folder" if isinstance(node, _Folder) else "sync_file")
         except OSError:
-            if isinstance(what, _File) and what.durable is None:
-                what.durable = b""
-            elif isinstance(what, _Folder):
-                for name in what.changed:
-                    if what.entries.get(name) is not what.durable.get(name):
-                        what.lost[name] = what.entries.get(name)
+            if isinstance(node, _File) and node.durable is None:
+                node.durable = b""
+            elif isinstance(node, _Folder):
+                for name in node.changed:
+                    if node.entries.get(name) is not node.durable.get(name):
+                        node.lost[name] = node.entries.get(name)
             raise
-        if isinstance(what, _Folder):
-            for name in list(what.changed):
-                now = what.entries.get(name)
-                if name in what.lost and what.lost[name] is now:
+        if isinstance(node, _Folder):
+            for name in list(node.changed):
+                entry = node.entries.get(name)
+                if name in node.lost and node.lost[name] is entry:
                     continue
-                del what.changed[name]
-                if now is None:
-                    what.durable.pop(name, None)
+                del node.changed[name]
+                if entry is None:
+                    node.durable.pop(name, None)
                 else:
-                    what.durable[name] = now
-        elif what.durable is None:
-            what.durable = what.data
+                    node.durable[name] = entry
+        elif node.durable is None:
+            node.durable = node.data
 
     def link(self, source: str, target: str, folder: int) -> None:
         """Give a file a second name."""
@@ -270,15 +270,15 @@ class SimulatedDisk(SystemCalls):
 
     def status(self, descriptor: int) -> os.stat_result:
         """Kind and size of a file."""
-        what = self._open[descriptor]
-        mode = stat.S_IFDIR | 0o700 if isinstance(what, _Folder) else stat.S_IFREG | 0o600
-        size = 0 if isinstance(what, _Folder) else len(what.data)
+        node = self._open[descriptor]
+        mode = stat.S_IFDIR | 0o700 if isinstance(node, _Folder) else stat.S_IFREG | 0o600
+        size = 0 if isinstance(node, _Folder) else len(node.data)
         return os.stat_result((mode, 0, 0, 1, 0, 0, size, 0, 0, 0))
 
     def names(self, descriptor: int) -> list[tuple[str, bool]]:
         """Names in a folder."""
         self._begin("names")
-        return [(name, isinstance(what, _Folder)) for name, what in self._folder(descriptor).entries.items()]
+        return [(name, isinstance(node, _Folder)) for name, node in self._folder(descriptor).entries.items()]
 
     def close(self, descriptor: int) -> None:
         """Close a descriptor."""
@@ -291,9 +291,9 @@ class SimulatedDisk(SystemCalls):
 
 
 def _paths_under(folder: _Folder, path: str, *, durable: bool) -> Iterator[str]:
-    for name, what in sorted((folder.durable if durable else folder.entries).items()):
-        if isinstance(what, _Folder):
-            yield from _paths_under(what, f"{path}{name}/", durable=durable)
+    for name, node in sorted((folder.durable if durable else folder.entries).items()):
+        if isinstance(node, _Folder):
+            yield from _paths_under(node, f"{path}{name}/", durable=durable)
         else:
             yield path + name
 
@@ -302,8 +302,8 @@ def _folder_after_cut(folder: _Folder, random: Prng | None, done: dict[int, _Fil
     """A folder after a power cut. `done` has the files that were copied under another name already."""
     after = _Folder()
     for name in sorted({*folder.entries, *folder.durable}):
-        before, now = folder.durable.get(name), folder.entries.get(name)
-        kept = before if random is None or before is now or random.chance(1, 2) else now
+        durable, cached = folder.durable.get(name), folder.entries.get(name)
+        kept = durable if random is None or durable is cached or random.chance(1, 2) else cached
         if kept is None:
             continue
         if id(kept) not in done:
@@ -323,10 +323,10 @@ def _file_after_cut(file: _File, random: Prng | None) -> _File:
 
 
 def _torn(data: bytes, random: Prng) -> bytes:
-    how = random.below(4)
-    if how == 0:
+    outcome = random.below(4)
+    if outcome == 0:
         return data
-    if how == 1:
+    if outcome == 1:
         return b""
     cut = random.below(len(data) + 1)
-    return data[:cut] if how == 2 else data[:cut] + (_GARBAGE * (len(data) // 4 + 1))[: len(data) - cut]
+    return data[:cut] if outcome == 2 else data[:cut] + (_GARBAGE * (len(data) // 4 + 1))[: len(data) - cut]

@@ -1,7 +1,7 @@
-"""Damaged objects (bit rot, missing ends, old blocks, lost writes) and listings that are out of date.
+"""Store corruption (bit rot, truncation, stale blocks, lost writes) and stale listings.
 
-For every object that a fault has damaged, the original bytes are remembered. So oracles can judge an epoch by what was written
-(`SimulatedStore.meant`), readers get what is there now (`RottenReader`), and the product must notice the difference.
+The original bytes of every damaged object are kept. Oracles check an epoch against what was written
+(`SimulatedStore.meant`), while the product reads the damaged bytes (`RottenReader`) and must detect the difference.
 """
 
 from __future__ import annotations
@@ -20,21 +20,21 @@ if TYPE_CHECKING:
 
 _PAGE: Final = 512
 HOWS: Final = ("flip", "flip", "cut", "page", "old", "gone")
-"""Kinds of damage: one flipped bit, a missing end, a page of something else, an older object's bytes, no object at all."""
+"""Kinds of damage: a flipped bit, truncation, a garbage page, another object's bytes, and deletion."""
 
 
 def damaged(random: Prng, how: str, data: bytes, older: Sequence[bytes]) -> bytes:
     """Damage an object's bytes. The result always differs from them.
 
     Args:
-        random: Draws the place.
+        random: Chooses the position.
         how: One of `HOWS`, except ``gone``.
         data: What was written.
         older: Other objects' bytes, from which an old or misdirected block may come.
     """
-    found = bytearray(data)
+    corrupted = bytearray(data)
     if how == "old":
-        others = [each for each in older if each != data]
+        others = [content for content in older if content != data]
         if others:
             return others[random.below(len(others))]
     if how == "cut" and data:
@@ -42,16 +42,16 @@ def damaged(random: Prng, how: str, data: bytes, older: Sequence[bytes]) -> byte
     if how == "page" and data:
         start = random.below(len(data))
         garbage = random.next().to_bytes(8, "big") * (_PAGE // 8)
-        found[start : start + _PAGE] = garbage[: len(found[start : start + _PAGE])]
-        if found != data:
-            return bytes(found)
+        corrupted[start : start + _PAGE] = garbage[: len(corrupted[start : start + _PAGE])]
+        if corrupted != data:
+            return bytes(corrupted)
     if not data:
         return b"\0"
-    found = bytearray(data)
-    # Half of the flips are near the beginning, where a pack has its chunks. Its index, at the end, has a digest of its own.
-    reach = len(found) if random.chance(1, 2) else len(found) // 4 + 1
-    found[random.below(reach)] ^= 1 << random.below(8)
-    return bytes(found)
+    corrupted = bytearray(data)
+    # Half of the flips hit the first quarter, where a pack has its chunks. The index at the end has its own digest.
+    reach = len(corrupted) if random.chance(1, 2) else len(corrupted) // 4 + 1
+    corrupted[random.below(reach)] ^= 1 << random.below(8)
+    return bytes(corrupted)
 
 
 class _View:
@@ -62,49 +62,49 @@ class _View:
 
     @property
     def url(self) -> str:
-        """As the store's own."""
+        """The URL of the underlying store."""
         return self._base.url
 
     def _bytes(self, key: str) -> bytes:
         return self._base.get(key, size_max=1 << 40)
 
     def get(self, key: str, *, size_max: int) -> bytes:
-        """The whole object."""
+        """Read an entire object."""
         data = self._bytes(key)
         if len(data) > size_max:
             raise ObjectCorrupt("get", key, f"{len(data)} bytes; at most {size_max} are read")
         return data
 
     def get_range(self, key: str, offset: int, length: int) -> bytes:
-        """A part of it."""
+        """Read a byte range of an object."""
         data = self._bytes(key)
         if offset + length > len(data):
             raise ObjectCorrupt("get", key, f"{len(data)} bytes; {length} from {offset} were expected")
         return data[offset : offset + length]
 
     def size(self, key: str) -> int:
-        """Its length."""
+        """Return an object's size in bytes."""
         return len(self._bytes(key))
 
     def list(self, prefix: str) -> Iterator[str]:
-        """As the store's own."""
+        """List the underlying store's keys."""
         return self._base.list(prefix)
 
     def put(self, key: str, data: bytes) -> PutResult:
-        """Nothing is written through a view."""
-        raise AssertionError(f"{key} is put into a store that is only looked at")
+        """Fail: the view is read-only."""
+        raise AssertionError(f"cannot put {key}: this view of the store is read-only")
 
     def replace(self, key: str, data: bytes) -> None:
-        """Nothing is written through a view."""
-        raise AssertionError(f"{key} is replaced in a store that is only looked at")
+        """Fail: the view is read-only."""
+        raise AssertionError(f"cannot replace {key}: this view of the store is read-only")
 
     def delete(self, key: str) -> None:
-        """Nothing is removed through a view."""
-        raise AssertionError(f"{key} is removed from a store that is only looked at")
+        """Fail: the view is read-only."""
+        raise AssertionError(f"cannot delete {key}: this view of the store is read-only")
 
 
 class RottenReader(_View):
-    """The store as one process reads it: damaged objects as they are, and reads that go wrong by themselves.
+    """The store as one process reads it, with both stored damage and transient read corruption.
 
     Attributes:
         rotten: Keys for which the process was given wrong bytes.
@@ -144,28 +144,28 @@ class StaleListing(_View):
         self._known = known
 
     def list(self, prefix: str) -> Iterator[str]:
-        """The keys of a while ago."""
+        """List only the keys that were known at the earlier time."""
         return iter([key for key in self._base.list(prefix) if key in self._known])
 
 
 class LostDeletes(_View):
-    """The store as one process uses it. Now and then a removal or replacement is confirmed but not carried out."""
+    """A store wrapper that sometimes acknowledges a delete or replace without applying it."""
 
     def __init__(self, base: ObjectStore, lost: Callable[[], bool]) -> None:
         super().__init__(base)
         self._lost = lost
 
     def put(self, key: str, data: bytes) -> PutResult:
-        """As the store's own."""
+        """Write to the underlying store."""
         return self._base.put(key, data)
 
     def replace(self, key: str, data: bytes) -> None:
-        """Perhaps."""
+        """Replace an object, unless the request is lost."""
         if not self._lost():
             self._base.replace(key, data)
 
     def delete(self, key: str) -> None:
-        """Perhaps."""
+        """Delete an object, unless the request is lost."""
         if not self._lost():
             self._base.delete(key)
 
@@ -184,16 +184,16 @@ class Spoiled:
         self.meant.setdefault(key, data)
 
     def of_epochs(self) -> bool:
-        """Whether anything was ever damaged that an epoch may need. None needs the history."""
+        """Whether any object that an epoch may need was ever damaged. Epochs never need history objects."""
         return any(not key.startswith(HISTORY_PREFIX) for key in self.meant)
 
     def is_spoiled(self, store: ObjectStore, key: str) -> bool:
         """Whether the object's bytes are wrong now. A later put may have repaired it."""
-        meant = self.meant.get(key)
-        if meant is None:
+        original = self.meant.get(key)
+        if original is None:
             return False
         try:
-            return store.get(key, size_max=1 << 40) != meant
+            return store.get(key, size_max=1 << 40) != original
         except ObjectMissing:
             return True
         except ObjectCorrupt:

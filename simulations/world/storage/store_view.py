@@ -33,7 +33,7 @@ class StoreView:
     def __init__(
         self, find: Callable[[str], bytes | None], keys: Callable[[], Iterable[str]], *over: Mapping[str, bytes]
     ) -> None:
-        """A view.
+        """Create a view.
 
         Args:
             find: Returns an object's bytes, or None. It is the same bytes object until the object is written again.
@@ -46,7 +46,7 @@ class StoreView:
 
     @property
     def url(self) -> str:
-        """Does nothing: the store is in memory."""
+        """A placeholder URL."""
         return "memory:view"
 
     def find(self, key: str) -> bytes | None:
@@ -64,36 +64,36 @@ class StoreView:
         return data
 
     def get(self, key: str, *, size_max: int) -> bytes:
-        """The whole object."""
+        """Read an entire object."""
         data = self._get(key)
         if len(data) > size_max:
             raise ObjectCorrupt("get", key, f"{len(data)} bytes; at most {size_max} are read")
         return data
 
     def get_range(self, key: str, offset: int, length: int) -> bytes:
-        """A part of it."""
+        """Read a byte range of an object."""
         data = self._get(key)
         if offset + length > len(data):
             raise ObjectCorrupt("get", key, f"{len(data)} bytes; {length} from {offset} were expected")
         return data[offset : offset + length]
 
     def size(self, key: str) -> int:
-        """Its length."""
+        """Return an object's size in bytes."""
         return len(self._get(key))
 
     def list(self, prefix: str) -> Iterator[str]:
-        """All keys that begin so, sorted. As in a real store, the temporary file of a put is no key."""
+        """List the keys with this prefix, sorted. As in a real store, temporary files are excluded."""
         keys = {key for source in (self._keys(), *self._over) for key in source if ".tmp-" not in key}
         return iter(sorted(key for key in keys if key.startswith(prefix)))
 
     def put(self, key: str, data: bytes) -> PutResult:
-        """Nothing is written through a view."""
-        raise AssertionError(f"{len(data)} bytes of {key} are put into a store that is only looked at")
+        """Fail: the view is read-only."""
+        raise AssertionError(f"cannot put {key} ({len(data)} bytes): this view of the store is read-only")
 
     def replace(self, key: str, data: bytes) -> None:
-        """Nothing is written through a view."""
-        raise AssertionError(f"{len(data)} bytes of {key} are put into a store that is only looked at")
+        """Fail: the view is read-only."""
+        raise AssertionError(f"cannot replace {key} ({len(data)} bytes): this view of the store is read-only")
 
     def delete(self, key: str) -> None:
-        """Nothing is removed through a view."""
-        raise AssertionError(f"{key} is removed from a store that is only looked at")
+        """Fail: the view is read-only."""
+        raise AssertionError(f"cannot delete {key}: this view of the store is read-only")

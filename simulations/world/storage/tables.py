@@ -1,7 +1,10 @@
-"""The tables of `participant.runtime.persistence.postgres` in memory, and what each statement of the product does to them.
+"""An in-memory model of the PostgreSQL tables for participants' logs (`participant.runtime.persistence.postgres`).
 
-A statement is known by its text, and is whole or not there. No SQL is parsed, so
-``tests/conformance/test_statements.py`` holds each answer and each row against a real server.
+No SQL is parsed: each production statement is recognized by its text and mapped to an atomic Python function.
+``tests/conformance/test_statements.py`` compares every result and row with a real server.
+
+Each log has a head row that names its current writer. A commit is one statement. Its ``allowed`` clause updates the
+head row only if the writer and commit count still match, and all its other changes depend on that clause.
 """
 
 from __future__ import annotations
@@ -26,7 +29,7 @@ if TYPE_CHECKING:
 # ruff: noqa: SLF001, S608 - the texts of the product's statements are the keys here
 
 PLACE: Final = "(0,1)"
-"""Of each row of ``cleancut_logs``. Here rows do not move."""
+"""The physical location (ctid) reported for every row of ``cleancut_logs``. Simulated rows never move."""
 
 
 class UnknownStatement(Exception):
@@ -60,7 +63,7 @@ class LogTables:
 
     head: Head | None = None
     records: dict[int, list[Record]] = field(default_factory=dict)
-    """By part, in the order of `Record.last`."""
+    """Log part -> its rows, sorted by `Record.last`."""
     files: dict[str, bytes] = field(default_factory=dict)
 
 
@@ -72,10 +75,11 @@ class Tables:
         self.steps = StepTables()
 
     def execute(self, statement: str, values: Values) -> Rows:
-        """The rows of a statement. Raises `UnknownStatement`, and `step_tables.Failed` as the server's function does."""
-        if (of_cluster := _OF_CLUSTERS.get(statement)) is not None:
-            return of_cluster(self, values["log"].partition("/")[0], values)
-        log = self.logs.get(name := values.get("log", "")) or self.logs.setdefault(name, LogTables())
+        """Execute a statement and return its rows. Raises `UnknownStatement`, or `step_tables.Failed` if rejected."""
+        if (cluster_statement := _OF_CLUSTERS.get(statement)) is not None:
+            return cluster_statement(self, values["log"].partition("/")[0], values)
+        name = values.get("log", "")
+        log = self.logs.get(name) or self.logs.setdefault(name, LogTables())
         return _meaning(statement)(log, self.steps, values)
 
 
@@ -101,7 +105,7 @@ def _own(tables: Tables, cluster: str, values: Values) -> Rows:
 
 def _notes(tables: Tables, cluster: str, _values: Values) -> Rows:
     files = {name: tables.logs[name].files for name in sorted(_heads(tables, cluster))}
-    return [(name, each[database.LEFT_NAME]) for name, each in files.items() if database.LEFT_NAME in each]
+    return [(name, stored[database.LEFT_NAME]) for name, stored in files.items() if database.LEFT_NAME in stored]
 
 
 def _delete_log(tables: Tables, _cluster: str, values: Values) -> Rows:
@@ -130,13 +134,15 @@ def _make(log: LogTables, values: Values) -> None:
 
 
 def _take_over(log: LogTables, values: Values) -> None:
-    head, (incarnation, session) = log.head, (values["incarnation"], values["session"])
+    head = log.head
+    incarnation = values["incarnation"]
+    session = values["session"]
     if head and head.writer == values["before"] and (head.incarnation, head.session) <= (incarnation, session):
         log.head = Head(head.format, values["writer"], incarnation, session, head.commits + 1, head.steps)
 
 
 def may_commit(head: Head, values: Values) -> bool:
-    """The condition of ``allowed``."""
+    """The ``allowed`` condition, which fences off replaced writers and duplicate commits."""
     return (head.writer, head.commits) == (values["writer"], values["commits"])
 
 
@@ -144,10 +150,10 @@ def _commit(changes: list[_Change], log: LogTables, steps: StepTables, values: V
     head = log.head
     if head is None or not may_commit(head, values):
         return []
-    # The function comes first, since nothing else must change if it raises.
+    # Apply the step changes first, because nothing else may change if they raise.
     rows = (steps.change(values) or [(None,) * 7]) if calls else [(head.commits + 1,)]
-    life = values["incarnation"], values["session"]
-    log.head = Head(head.format, head.writer, *life, head.commits + 1, max(head.steps, values["steps"]))
+    owner = values["incarnation"], values["session"]
+    log.head = Head(head.format, head.writer, *owner, head.commits + 1, max(head.steps, values["steps"]))
     for change in changes:
         change(log, values)
     return [(*row, PLACE) for row in rows]
@@ -170,14 +176,14 @@ def _delete_some(part: int, log: LogTables, values: Values) -> None:
 
 
 def _extents(log: LogTables, _values: Values) -> Rows:
-    found: Rows = [
+    extents: Rows = [
         (part, min(row.first for row in rows), rows[-1].last + 1, sum(len(row.data) for row in rows))
         for part, rows in log.records.items()
         if rows
     ]
     if log.head and log.head.steps:
-        found.append((2, log.head.steps + 1, log.head.steps + 1, 0))
-    return sorted(found, key=lambda row: row[2])
+        extents.append((2, log.head.steps + 1, log.head.steps + 1, 0))
+    return sorted(extents, key=lambda row: row[2])
 
 
 def _page(log: LogTables, values: Values) -> Rows:
@@ -249,7 +255,7 @@ _ANSWERS: Final = {
     " SELECT commits, place FROM allowed": False,
     f" SELECT called.*, place FROM allowed LEFT JOIN {postgres_ledger._CALL} AS called ON true": True,
 }
-"""The end of a commit -> whether it calls the function that changes steps."""
+"""Final clause of a commit statement -> whether it calls the stored function that changes steps."""
 
 
 @cache
@@ -260,9 +266,9 @@ def _meaning(statement: str) -> _Statement:
         return partial(_changing, _WRITES[statement])
     if statement.startswith(_UNCHECKED) and (text := statement.removeprefix(_UNCHECKED)) in _CHANGES:
         return partial(_changing, _CHANGES[text])
-    of_steps: Any = StepTables.make if statement == SCHEMA else step_tables.STATEMENTS.get(statement)
-    if of_steps is not None:
-        return lambda _, steps, values: of_steps(steps, values) or []
+    step_statement: Any = StepTables.make if statement == SCHEMA else step_tables.STATEMENTS.get(statement)
+    if step_statement is not None:
+        return lambda _, steps, values: step_statement(steps, values) or []
     for answer, calls in _ANSWERS.items():
         if statement.startswith(database._COMMIT) and statement.endswith(answer):
             before, *texts = re.split(r", change\d+ AS ", statement[len(database._COMMIT) : -len(answer)])
