@@ -45,7 +45,7 @@ class Paid:
 
 
 class Bank:
-    """Outside of the cluster: its book does not roll back. It charges once for each token, and can be asked about one."""
+    """An external service, so it never rolls back. It charges once per token and can look up a charge by token."""
 
     def __init__(self) -> None:
         self.path = Path("bank.db")

@@ -3,8 +3,9 @@
     pip install ".[langgraph]" torch transformers
     python examples/small_model.py ./stories "a lighthouse keeper"
 
-The model is downloaded when first used, about 270 MB. It samples, so it hardly says the same thing twice. Kill the program
-at any time and run it again: the ideas that it has printed are kept, and only the request that was cut off is made again.
+The model is downloaded when first used, about 270 MB. It samples, so it hardly says the same thing twice. Kill the
+program at any time and run it again: the ideas that it has printed are kept, and only the request that was cut off is
+made again.
 """
 
 import argparse

@@ -4,11 +4,11 @@ Run it::
 
     pytest examples/test_bank_under_failure.py
 
-Ten worlds are drawn from ten seeds, each with its own latencies, crashes, partitions and broken stores; minutes pass in seconds,
-because nothing here waits for a real clock. When a seed fails, the last line of the message runs it again.
+Ten worlds are drawn from ten seeds, each with its own latencies, crashes, partitions and broken stores; minutes pass in
+seconds, because nothing here waits for a real clock. When a seed fails, the last line of the message runs it again.
 
-Try it: swap the lines marked 1 and 2, and nothing happens: a turn takes effect as a whole. Keep the transfer in a plain attribute
-until the next turn instead of sending it, and a seed finds the cut in which that money is nowhere.
+Try it: swap the lines marked 1 and 2, and nothing happens: a turn takes effect as a whole. Keep the transfer in a plain
+attribute until the next turn instead of sending it, and a seed finds the cut in which that money is nowhere.
 """
 
 import asyncio

@@ -1,7 +1,7 @@
 """An order is charged at a bank outside, once, whatever crashes in between; large ones are asked about first.
 
-Run it: ``pytest examples/test_charged_once.py``. A test of your own agents looks the same: real participants, in memory, with
-time in your hands.
+Run it: ``pytest examples/test_charged_once.py``. A test of your own agents looks the same: real participants, in
+memory, with time in your hands.
 """
 
 from dataclasses import dataclass
@@ -84,7 +84,7 @@ def receipts(cluster: Cluster) -> dict[str, str]:
 
 
 async def test_each_order_is_charged_once_though_the_cluster_goes_back_to_before_it() -> None:
-    """The bank is out of reach twice, then the buyer's process dies after the charge, and all go back to the epoch before."""
+    """The bank is unreachable twice, the buyer crashes after the charge, and the cluster rolls back to before it."""
     BANK.outage = 2
     async with Cluster(Buyer("main"), Shop("main")) as cluster:
         epoch = await cluster.epoch()

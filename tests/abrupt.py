@@ -1,4 +1,6 @@
-"""For tests in which the end of ``async with`` stands for a crash, or in which the cluster could not let anybody leave."""
+"""For tests in which the end of ``async with`` stands for a crash, or in which the cluster could not let
+anybody leave.
+"""
 
 from participant import Participant
 

@@ -1,7 +1,8 @@
 """Has schemathesis send valid and invalid requests to each route. It reads its arguments and writes its result as JSON.
 
-It is a process of its own because Hypothesis draws from the constants of all loaded modules. Among other tests, each run would
-send other requests. Names that are drawn find nothing, so every other request gets those of things that are there.
+It is a process of its own because Hypothesis draws from the constants of all loaded modules. Among other tests, each
+run would send other requests. Names that are drawn find nothing, so every other request gets those of things that are
+there.
 """
 
 import json

@@ -1,4 +1,7 @@
-"""The agents that the tests of clients talk to. As a program it hosts them: ``python -m tests.client_program FOLDER``."""
+"""The agents that the tests of clients talk to.
+
+As a program it hosts them: ``python -m tests.client_program FOLDER``.
+"""
 
 import asyncio
 import os

@@ -1,4 +1,7 @@
-"""A program with one folder, whose agents change their files as they are told. `Program` runs it, and can have it die anywhere."""
+"""A program with one folder, whose agents change their files as they are told.
+
+`Program` runs it, and can have it die anywhere.
+"""
 
 import asyncio
 import json
@@ -116,7 +119,10 @@ class Program:
         self.child, self.deaths = None, 0
 
     def order(self, *order, fuses=()):
-        """Give an order until it is answered. The process dies after each of these numbers of points, if it gets so far."""
+        """Give an order until it is answered.
+
+        The process dies after each of these numbers of points, if it gets so far.
+        """
         for points in (*fuses, 0):
             starts = self.child is None
             if starts:

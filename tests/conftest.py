@@ -1,4 +1,6 @@
-"""Settings for all tests: the environment of the person who runs them has no effect, and Hypothesis has no time limits."""
+"""Settings for all tests: the environment of the person who runs them has no effect, and Hypothesis has no
+time limits.
+"""
 
 import contextlib
 import functools
@@ -101,7 +103,9 @@ _OUTSIDE_SETTINGS = ("CLEANCUT_", "AWS_", "GOOGLE_", "AZURE_", "OPENAI_API_", "O
 
 @pytest.fixture(autouse=True)
 def _no_settings_from_outside(monkeypatch: pytest.MonkeyPatch) -> None:
-    """CLEANCUT_* variables of the person who runs the tests would change what commands do, and cloud credentials where they go."""
+    """CLEANCUT_* variables of the person who runs the tests would change what commands do, and cloud credentials where
+    they go.
+    """
     for name in [name for name in os.environ if name.startswith(_OUTSIDE_SETTINGS)]:
         monkeypatch.delenv(name)
 

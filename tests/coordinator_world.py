@@ -1,4 +1,5 @@
-"""A deterministic world for coordinators: each has a replica of the ledger and a leader's machine. Participants are simulated.
+"""A deterministic world for coordinators: each has a replica of the ledger and a leader's machine. Participants are
+simulated.
 
 Everything runs on one queue of (virtual time, serial). There is no thread, clock or socket, and randomness comes from a
 seed. The log is one list, and everything in it is committed. A test chooses what goes wrong:
@@ -8,9 +9,9 @@ seed. The log is one list, and everything in it is committed. A test chooses wha
 * with participants: they fall silent, die, fail and come back;
 * with the store: it fails.
 
-The world checks while it runs: replicas that applied the same entries have equal digests (I21), an epoch has one end, which is
-the same for everybody (I11), numbers and commits only grow (I10), each epoch has one manifest's bytes (I9), and a manifest is
-announced only when it is in the store (P2).
+The world checks while it runs: replicas that applied the same entries have equal digests (I21), an epoch has one end,
+which is the same for everybody (I11), numbers and commits only grow (I10), each epoch has one manifest's bytes (I9),
+and a manifest is announced only when it is in the store (P2).
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """Says which files have used the most CPU. The tests are bound by CPU, so this is the list to cut by.
 
-A test is charged with what its process and all below it have used meanwhile. A child that outlives its parent is not seen.
+A test is charged with what its process and all below it have used meanwhile. A child that outlives its parent is not
+seen.
 """
 
 import contextlib
@@ -44,7 +45,8 @@ class Costs:
         report = yield
         if call.when != "setup":
             before, self.counted = self.counted, cpu_seconds()
-            # The sum shrinks when a teardown kills a tree of processes. A worker sends the figure along with the report.
+            # The sum shrinks when a teardown kills a tree of processes. A worker sends the figure along with the
+            # report.
             report.cpu_seconds = max(0.0, self.counted - before)
         return report
 

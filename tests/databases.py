@@ -114,7 +114,8 @@ def pgbouncer(server, schema, database="postgres"):
         Path(folder, "pgbouncer.ini").write_text(
             f"[databases]\nteam = host=127.0.0.1 port={server.port} dbname={database} user=postgres "
             f"connect_query='SET search_path = {schema}'\n[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\n"
-            "unix_socket_dir =\nauth_type = any\npool_mode = transaction\ndefault_pool_size = 2\nserver_round_robin = 1\n"
+            "unix_socket_dir =\nauth_type = any\npool_mode = transaction\ndefault_pool_size = 2\n"
+            "server_round_robin = 1\n"
         )
         url = f"postgresql://postgres@127.0.0.1:{port}/team"
         with _running([program("pgbouncer"), "pgbouncer.ini"], folder, partial(psycopg.connect, url), signal.SIGKILL):

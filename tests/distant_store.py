@@ -16,7 +16,8 @@ class DistantStore(MemoryStore):
     def round_trips(self, *sizes):
         """Demand exactly these round trips, each with so many requests. Gives the list of the requests.
 
-        No request is answered before all of its round trip have come. So requests that wait for each other cannot pass as one.
+        No request is answered before all of its round trip have come. So requests that wait for each other cannot pass
+        as one.
         """
         barriers = [barrier for size in sizes for barrier in [threading.Barrier(size)] * size]
         requests, lock = [], threading.Lock()

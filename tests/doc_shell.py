@@ -82,10 +82,15 @@ class Shell:
         until = time.monotonic() + PATIENCE
         while True:
             done = subprocess.run(
-                self._bash(text), cwd=self.folder, env=self._environment,
-                stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False,
+                self._bash(text),
+                cwd=self.folder,
+                env=self._environment,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+                text=True,
+                check=False,
                 timeout=START_PATIENCE if text.startswith("python ") else PATIENCE,
-            )  # fmt: skip
+            )
             came = done.stdout.splitlines()
             found = same_shape(command.shown, came) if command.shown else {}
             if found is not None and (done.returncode != 0) is command.fails:

@@ -1,6 +1,7 @@
 """Draws tasks that change files, and crashes, failures, rollbacks and people's edits around them. A dict is the oracle.
 
-Each change appends, so one that is lost or made twice shows. ``python -m tests.drawn_files FIRST LAST`` runs many seeds.
+Each change appends, so one that is lost or made twice shows. ``python -m tests.drawn_files FIRST LAST`` runs many
+seeds.
 """
 
 # ruff: noqa: ASYNC110, ASYNC240 - small files, and conditions that outlast crashes

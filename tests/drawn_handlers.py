@@ -1,9 +1,10 @@
 """Handlers that are drawn from seeds: trees of steps, questions and calls under all that asyncio has for racing them.
 
-A handler writes down what it sees. At its end it asks a person, with all that it saw as the question. Each run draws other
-delays, and the world gives other errors, so only what was recorded can make a second run see the same.
+A handler writes down what it sees. At its end it asks a person, with all that it saw as the question. Each run draws
+other delays, and the world gives other errors, so only what was recorded can make a second run see the same.
 
-``python -m tests.drawn_handlers FOLDER DURABILITY FIRST COUNT [EFFECTS]`` runs them until each one asks, and prints the questions.
+``python -m tests.drawn_handlers FOLDER DURABILITY FIRST COUNT [EFFECTS]`` runs them until each one asks, and prints the
+questions.
 """
 
 import asyncio

@@ -1,8 +1,10 @@
 """A small committed epoch in a store, made from documents and packs alone, for tests of code that reads epochs.
 
-Two participants. ``a`` hosts ``bank/main`` (keyed and plain state, a running turn, a timer) and ``tool/opaque`` (pickled);
-``b`` hosts ``shop/x``. On a->b two messages are in flight around a marker of another epoch; b->a is empty; before that
-three items had been received on a->b.
+Two participants.
+``a`` hosts ``bank/main`` (keyed and plain state, a running turn, a timer) and ``tool/opaque`` (pickled);
+``b`` hosts ``shop/x``.
+On a->b two messages are in flight around a marker of another epoch; b->a is empty; before that three items had been
+received on a->b.
 """
 
 from __future__ import annotations

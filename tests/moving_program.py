@@ -1,4 +1,7 @@
-"""A program for `tests.workers` with all that a move must take along. It runs in a folder, in a cluster and in a database."""
+"""A program for `tests.workers` with all that a move must take along.
+
+It runs in a folder, in a cluster and in a database.
+"""
 
 import asyncio
 import json

@@ -1,4 +1,6 @@
-"""Agents on real coordinators for tests of the operator's tools: their steps get into doubt or diverge, and they ask."""
+"""Agents on real coordinators for tests of the operator's tools: their steps get into doubt or diverge, and
+they ask.
+"""
 
 from __future__ import annotations
 
@@ -33,8 +35,9 @@ if TYPE_CHECKING:
 class Order(msgspec.Struct, frozen=True):
     id: str
     how: str = "lost"
-    """``lost``: the charge is made and its answer lost; ``diverge``: the turn runs again with another amount; ``slow``: the
-    charge takes until `Buyer.slow` is set; else it works."""
+    """``lost``: the charge is made and its answer lost; ``diverge``: the turn runs again with another amount;
+    ``slow``: the charge takes until `Buyer.slow`
+    is set; else it works."""
 
 
 class Ask(msgspec.Struct, frozen=True):
@@ -197,7 +200,17 @@ def log_turns(participant: Path, agent: str, count: int, *, segment_bytes: int =
     log.begin(Life(1, 1))
     for number in range(count):
         log.write({PartName.TURNS: Stretch(number + 1, 1, turn_record(agent, number, payload))}, sync=True)
-    reason = EndedRecord(agent, bytes(16), "p9", count + 1, stopped=False, reason="ValueError: no", message_type="Order",
-                         sender="buyer/other", attempts=3, at=1_796_000_001_000_000_000)  # fmt: skip
+    reason = EndedRecord(
+        agent,
+        bytes(16),
+        "p9",
+        count + 1,
+        stopped=False,
+        reason="ValueError: no",
+        message_type="Order",
+        sender="buyer/other",
+        attempts=3,
+        at=1_796_000_001_000_000_000,
+    )
     log.write({PartName.TURNS: Stretch(count + 1, 1, encode_record(reason))}, sync=True)
     log.close()

@@ -1,7 +1,8 @@
-"""What some tests need and a clone does not have: test vectors by others, programs that tests start, the right to mount.
+"""What some tests need and a clone does not have: test vectors by others, programs that tests start, the right to
+mount.
 
-If such a thing is missing, its tests are skipped, with a line that says how to get it. With `CI=true` they fail instead, because
-a build that could not run them has not passed.
+If such a thing is missing, its tests are skipped, with a line that says how to get it. With `CI=true` they fail
+instead, because a build that could not run them has not passed.
 """
 
 import json
@@ -84,7 +85,10 @@ def program(name: str) -> str:
 
 
 def need_namespaces() -> None:
-    """For a test that makes network namespaces and drops packets in them. Only root may; for others the test is left out."""
+    """For a test that makes network namespaces and drops packets in them.
+
+    Only root may; for others the test is left out.
+    """
     program("ip")
     program("nsenter")
     command = [program("unshare"), "--net", program("nft"), "add table ip trial"]

@@ -65,11 +65,23 @@ def seaweedfs(folder):
     names = [f"{part}.port{kind}" for part in ("master", "volume", "filer", "s3") for kind in ("", ".grpc")]
     ports = dict(zip(names, free_ports(len(names)), strict=True))
     command = [
-        weed, "-logtostderr", "server", "-dir=.", "-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-master.telemetry=false",
-        "-master.peers=none", "-master.volumeSizeLimitMB=8192", "-volume.max=32", "-s3", "-s3.config=s3.json",
-        "-s3.port.iceberg=0", "-s3.localSocket=s3.sock", "-filer.localSocket=filer.sock",
+        weed,
+        "-logtostderr",
+        "server",
+        "-dir=.",
+        "-ip=127.0.0.1",
+        "-ip.bind=127.0.0.1",
+        "-master.telemetry=false",
+        "-master.peers=none",
+        "-master.volumeSizeLimitMB=8192",
+        "-volume.max=32",
+        "-s3",
+        "-s3.config=s3.json",
+        "-s3.port.iceberg=0",
+        "-s3.localSocket=s3.sock",
+        "-filer.localSocket=filer.sock",
         *(f"-{name}={port}" for name, port in ports.items()),
-    ]  # fmt: skip
+    ]
     env = {"HOME": str(folder), "WEED_MASTER_VOLUME_GROWTH_COPY_1": "1"}
     log = folder / "log"
     with (
@@ -101,9 +113,10 @@ def _takes_writes(ports):
 class Proxy(ThreadingHTTPServer):
     """`choose(method, path)` gives the fault of each request, or None.
 
-    A status is answered in the server's place. "cut request" and "cut answer" close the connection before or after the server has
-    acted, "cut body" in the middle of the answer. "repeat" sends the request twice. "500 after" hides a success. "hold" delays it
-    until `release` is set, "delay" a little. "yes" answers as a server that ignores the condition of a write.
+    A status is answered in the server's place. "cut request" and "cut answer" close the connection before or after the
+    server has acted, "cut body" in the middle of the answer. "repeat" sends the request twice. "500 after" hides a
+    success. "hold" delays it until `release` is set, "delay" a little. "yes" answers as a server that ignores the
+    condition of a write.
     """
 
     request_queue_size = 128

@@ -1,7 +1,7 @@
 """Which worker runs which file, so that the cores are busy and no cluster is starved.
 
-Tests of clusters mostly wait, for a lease or an election; simulations, properties and the model only compute. So one worker
-computes while the others wait. A worker whose kind has run out takes the other kind.
+Tests of clusters mostly wait, for a lease or an election; simulations, properties and the model only compute. So one
+worker computes while the others wait. A worker whose kind has run out takes the other kind.
 """
 
 from xdist.scheduler import LoadFileScheduling

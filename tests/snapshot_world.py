@@ -1,4 +1,5 @@
-"""A small cluster for tests: the real machines, channels and cut checker, joined by queues that a test empties item by item.
+"""A small cluster for tests: the real machines, channels and cut checker, joined by queues that a test empties item by
+item.
 
 Each participant has a balance; a message moves an amount. Every send, receipt and record is also written to a log that
 knows nothing of markers, so that `expected_cut` can say, from the definition alone, what an epoch must hold.
@@ -271,8 +272,8 @@ class World:
     def expected_cut(self, epoch: int) -> tuple[dict[str, int], dict[ChannelId, list[bytes]]]:
         """The cut by its definition, from the log alone, without markers or numbers.
 
-        The state of a participant is the result of everything that happened there before it recorded. The state of a channel is
-        what was sent before the sender recorded, without what was received before the receiver recorded.
+        The state of a participant is the result of everything that happened there before it recorded. The state of a
+        channel is what was sent before the sender recorded, without what was received before the receiver recorded.
         """
         cut_at = {entry[1]: place for place, entry in enumerate(self.log) if entry[0] == "record" and entry[2] == epoch}
         states = dict(self.initial)

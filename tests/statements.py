@@ -1,8 +1,8 @@
 """Prints which share of the product's statements the seeds run, by folder: ``python -m tests.statements SEEDS [FILE]``.
 
-It runs so many seeds of all workloads, and some of the two small worlds that have code of the product: the replicated log's and the
-collector's. Statements are counted as coverage.py counts them, also in files that no seed imports. FILE keeps the data, for
-``coverage report --data-file FILE --show-missing``.
+It runs so many seeds of all workloads, and some of the two small worlds that have code of the product: the replicated
+log's and the collector's. Statements are counted as coverage.py counts them, also in files that no seed imports. FILE
+keeps the data, for ``coverage report --data-file FILE --show-missing``.
 """
 
 import os

@@ -1,7 +1,7 @@
 """What a page of ``cleancut task list`` costs: ``python -m tests.task_list_cost [CASES]``.
 
-A new folder gets the records of so many cases, 400,000 by default; no agent runs for them. Each has three turns, but each
-fourth still waits for a person in its second. That makes a million ended turns, and 100,000 open cases.
+A new folder gets the records of so many cases, 400,000 by default; no agent runs for them. Each has three turns, but
+each fourth still waits for a person in its second. That makes a million ended turns, and 100,000 open cases.
 """
 
 import asyncio

@@ -22,7 +22,8 @@ async def until(condition: Callable[[], Any], what: str = "", seconds: float = P
         async with asyncio.timeout(seconds):
             while True:
                 found = condition()
-                # In this process most things happen within milliseconds. A request to another one costs CPU on both sides.
+                # In this process most things happen within milliseconds. A request to another one costs CPU on both
+                # sides.
                 pause = min(PAUSE_MAX, 0.001 + (time.monotonic() - begun) / 100)
                 if inspect.iscoroutine(found):
                     found, pause = await found, PAUSE_MAX

@@ -1,7 +1,7 @@
 """Measures a restart with many turns that wait for a person, against one with as many agents that only sleep.
 
-``python -m tests.waiting_cost FOLDER COUNT [langgraph]`` fills two programs in FOLDER, unless they are there. A restart is a
-whole life of the process: it starts, calls a new agent, and ends in order.
+``python -m tests.waiting_cost FOLDER COUNT [langgraph]`` fills two programs in FOLDER, unless they are there. A restart
+is a whole life of the process: it starts, calls a new agent, and ends in order.
 """
 
 import asyncio

@@ -29,7 +29,8 @@ def count(server, workers, number):
     connections = dict(workers.pool.run("SELECT application_name, count(*) FROM pg_stat_activity GROUP BY 1"))
     for each, worker in enumerate(started):
         role = "leader" if worker is workers.leader(started) else "other"
-        yield f"{role}: {connections[f'w{each}']} connections, {statements[f'w{each}'] / SECONDS:.1f} statements a second"
+        rate = statements[f"w{each}"] / SECONDS
+        yield f"{role}: {connections[f'w{each}']} connections, {rate:.1f} statements a second"
 
 
 if __name__ == "__main__":

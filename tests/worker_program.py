@@ -1,4 +1,7 @@
-"""A worker of `tests.workers`. Its settings are its argument, as JSON. It makes the calls that its standard input asks for."""
+"""A worker of `tests.workers`.
+
+Its settings are its argument, as JSON. It makes the calls that its standard input asks for.
+"""
 
 import asyncio
 import ctypes

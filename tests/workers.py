@@ -1,4 +1,7 @@
-"""Real processes of a cluster in a database. The fixture `workers` of ``integration/with_servers`` gives a `Workers`."""
+"""Real processes of a cluster in a database.
+
+The fixture `workers` of ``integration/with_servers`` gives a `Workers`.
+"""
 
 import dataclasses
 import itertools
@@ -30,9 +33,15 @@ class Worker:
         self.log = log
         with log.open("wb") as errors:
             self.process = subprocess.Popen(
-                command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors, bufsize=0, env=env,
-                cwd=Path(__file__).parents[1], preexec_fn=_die_with_parent,  # noqa: PLW1509
-            )  # fmt: skip
+                command,
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=errors,
+                bufsize=0,
+                env=env,
+                cwd=Path(__file__).parents[1],
+                preexec_fn=_die_with_parent,  # noqa: PLW1509
+            )
 
     def _line(self):
         assert select.select([self.process.stdout], [], [], PATIENCE)[0], f"{self.log.name} does not answer"

@@ -1,4 +1,4 @@
-"""The writer is an agent of deepagents, with a folder and a shell for each conversation: `python writer.py CLUSTER_FOLDER`."""
+"""A deepagents writer with a folder and a shell per conversation. Run `python writer.py CLUSTER_FOLDER`."""
 
 import asyncio
 import os

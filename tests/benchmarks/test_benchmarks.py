@@ -1,4 +1,7 @@
-"""Each benchmark runs in a tiny size and gives a well-formed document. Nothing here looks at a number: no timed tests."""
+"""Each benchmark runs in a tiny size and gives a well-formed document.
+
+Nothing here looks at a number: no timed tests.
+"""
 
 import json
 import math

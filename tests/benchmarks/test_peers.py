@@ -1,4 +1,7 @@
-"""The comparison with peers. With PEERS_PYTHON set to a Python that has all of them, and their servers on PATH, they run, too."""
+"""The comparison with peers.
+
+With PEERS_PYTHON set to a Python that has all of them, and their servers on PATH, they run, too.
+"""
 
 import os
 import shutil

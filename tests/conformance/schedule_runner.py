@@ -1,14 +1,17 @@
 """Runs executions with known snapshots on the project's machines.
 
-A case is one execution: `processes` with the amounts they begin with, one-way FIFO `channels`, and `ops`, one after the other:
+A case is one execution: `processes` with the amounts they begin with, one-way FIFO `channels`, and `ops`, one after the
+other:
 
 - ``["send", from, to, id, amount]``: a message is put on a channel; its amount leaves the sender.
-- ``["start", process, snapshot]``: a process records itself for a snapshot and puts a marker on each channel that leads away.
+- ``["start", process, snapshot]``: a process records itself for a snapshot and puts a marker on each channel that leads
+  away.
 - ``["deliver", from, to, "app", id]``: the head of a channel arrives, which must be this message.
 - ``["deliver", from, to, "marker", snapshot]``: likewise, which must be this marker. The machines make the markers.
 
 `expected` has for each snapshot the operation after which it is complete and not before, the recorded `states`, and the
-messages of each channel in order. States may be labels in place of amounts; an operation then ends with who has a new one.
+messages of each channel in order. States may be labels in place of amounts; an operation then ends with who has a new
+one.
 """
 
 from __future__ import annotations
@@ -35,7 +38,8 @@ def run(case: dict[str, Any], machine: Callable[..., SnapshotMachine], world_typ
     """Apply the operations one by one; everything that the case states is asserted.
 
     Raises:
-        AssertionError: The machines do not do what the case says: an item is not the next, an epoch completes too early,
+        AssertionError: The machines do not do what the case says: an item is not the next, an epoch completes too
+        early,
             late or never, or holds something else.
     """
     numeric = isinstance(case["processes"], dict)

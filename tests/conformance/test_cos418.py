@@ -1,4 +1,6 @@
-"""Scripts of tokens in a small network: the assignment's expected snapshots exactly, and the rules under other delays."""
+"""Scripts of tokens in a small network: the assignment's expected snapshots exactly, and the rules under
+other delays.
+"""
 
 from __future__ import annotations
 

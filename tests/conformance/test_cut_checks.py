@@ -1,7 +1,7 @@
 """Reports that an assembler must accept or refuse. The checker gets them as plain facts and as documents.
 
-A case has what each participant reported: its `state`, how many messages it had `sent` and `received` on each channel when it
-recorded, and the messages `recorded` as in flight, each with its number on the channel, a name and an amount.
+A case has what each participant reported: its `state`, how many messages it had `sent` and `received` on each channel
+when it recorded, and the messages `recorded` as in flight, each with its number on the channel, a name and an amount.
 """
 
 from __future__ import annotations

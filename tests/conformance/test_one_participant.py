@@ -1,4 +1,5 @@
-"""What arrives at one participant, item by item, and what its epochs hold: our cases, and those of Apache Flink's tests.
+"""What arrives at one participant, item by item, and what its epochs hold: our cases, and those of Apache Flink's
+tests.
 
 A case has `inputs`, the number of channels that lead to the participant, and `ops`, where a number is a channel:
 

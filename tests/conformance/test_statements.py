@@ -1,7 +1,8 @@
-"""The product's log and effect ledger over the simulator's rows in memory, with drawn operations and connections that break.
+"""The product's log and effect ledger over the simulator's rows in memory, with drawn operations and connections that
+break.
 
-integration/with_servers/test_real_statements.py runs the same test with a real server beside those rows. There each answer and each
-row of the two must be equal.
+integration/with_servers/test_real_statements.py runs the same test with a real server beside those rows. There each
+answer and each row of the two must be equal.
 """
 
 import ast
@@ -200,18 +201,20 @@ async def change_a_step(random, host, model):
     tokens = [drawn_entry(random, fence).token for _ in range(6)]
     places = (Place(token, new.agent, new.message_id, epoch, "p1", 1, 1),)
     end = random.choice([State.DONE, State.FAILED, State.RELEASED])
-    name, rule, arguments, keywords = random.choice([
-        *[("claim", "claim", (new, fence), {})] * 8,
-        *[("end", "end", (token, fence, held, end), {"result": b"r"})] * 4,
-        *[("close_turn", "close", (tokens, epoch, fence), {})] * 3,
-        ("take", "take", (token, fence, new.claim_id), {"before": known.claim_id if known else b""}),
-        ("settle", "settle", (token, fence, State.DONE), {"result": b"s"}),
-        ("accept", "accept", (token, fence, b"other"), {}),
-        ("place", "place", (token, places, fence), {}),
-        ("spare", "spare", (tokens[:2], fence), {}),
-        ("prune", "prune", (epoch // 2, fence), {}),
-        ("expire", "expire", (epoch, fence), {"keys": random.random() < 0.5}),
-    ])  # fmt: skip
+    name, rule, arguments, keywords = random.choice(
+        [
+            *[("claim", "claim", (new, fence), {})] * 8,
+            *[("end", "end", (token, fence, held, end), {"result": b"r"})] * 4,
+            *[("close_turn", "close", (tokens, epoch, fence), {})] * 3,
+            ("take", "take", (token, fence, new.claim_id), {"before": known.claim_id if known else b""}),
+            ("settle", "settle", (token, fence, State.DONE), {"result": b"s"}),
+            ("accept", "accept", (token, fence, b"other"), {}),
+            ("place", "place", (token, places, fence), {}),
+            ("spare", "spare", (tokens[:2], fence), {}),
+            ("prune", "prune", (epoch // 2, fence), {}),
+            ("expire", "expire", (epoch, fence), {"keys": random.random() < 0.5}),
+        ]
+    )
     if name in {"end", "take", "settle"} and known and known.session != fence.session:
         host.others.effects._held.pop(token, None)
     try:
@@ -308,7 +311,9 @@ async def move_and_gap(rig):
 
 
 def gone_hosts(rig):
-    """Each leaves with epoch 5. One has started again since, and one was taken over by a process that had started before."""
+    """Each leaves with epoch 5. One has started again since, and one was taken over by a process that had started
+    before.
+    """
     folders = {name: rig.folder(name) for name in ("gone", "back", "taken")}
     waiting = rig.folder("taken")
     for each in folders.values():

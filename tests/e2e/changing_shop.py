@@ -1,4 +1,6 @@
-"""A shop whose code is changed by the words in CODE. As a script it leaves work open: ``HOW FOLDER [SETTING=VALUE]...``."""
+"""A shop whose code is changed by the words in CODE. As a script it leaves work open:
+``HOW FOLDER [SETTING=VALUE]...``.
+"""
 
 import asyncio
 import os

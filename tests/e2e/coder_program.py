@@ -1,4 +1,6 @@
-"""``coder_program.py SETTINGS TOKEN COMMAND...`` has an agent run commands in its workspace, and prints what the last one says."""
+"""``coder_program.py SETTINGS TOKEN COMMAND...`` has an agent run commands in its workspace, and prints what the last
+one says.
+"""
 
 import asyncio
 import json

@@ -1,4 +1,7 @@
-"""A program with one folder: ``folder_program.py FOLDER [NAME=VALUE ...]``. It answers each line of input with its state."""
+"""A program with one folder: ``folder_program.py FOLDER [NAME=VALUE ...]``.
+
+It answers each line of input with its state.
+"""
 
 import asyncio
 import json

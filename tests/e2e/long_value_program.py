@@ -1,4 +1,7 @@
-"""A program with ``folder=`` whose agent has a long history inside a dataclass. Each line of its input adds so many entries."""
+"""A program with ``folder=`` whose agent has a long history inside a dataclass.
+
+Each line of its input adds so many entries.
+"""
 
 import asyncio
 import json

@@ -1,4 +1,6 @@
-"""Agents that cause trouble on request: they wait for ever, grow a list for ever, or hold a value that cannot be saved."""
+"""Agents that cause trouble on request: they wait for ever, grow a list for ever, or hold a value that cannot
+be saved.
+"""
 
 from __future__ import annotations
 

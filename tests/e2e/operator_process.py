@@ -1,7 +1,8 @@
-"""A participant's process for tests that kill it. Its agents ask questions, and charge at a bank that may hang after a charge.
+"""A participant's process for tests that kill it. Its agents ask questions, and charge at a bank that may hang after a
+charge.
 
-Arguments: id, agents' names with commas, coordinators with commas, store, secret file, folder for local files, bank. The bank is
-a folder: each charge is a file in it; while it holds a file ``hangs``, a charge does not come back.
+Arguments: id, agents' names with commas, coordinators with commas, store, secret file, folder for local files, bank.
+The bank is a folder: each charge is a file in it; while it holds a file ``hangs``, a charge does not come back.
 """
 
 import asyncio

@@ -1,4 +1,7 @@
-"""An insurance desk with one folder, for the tests of the page: `page_desk.py FOLDER`. A claim's amount chooses its way."""
+"""An insurance desk with one folder, for the tests of the page: `page_desk.py FOLDER`.
+
+A claim's amount chooses its way.
+"""
 
 import asyncio
 import sys

@@ -1,4 +1,7 @@
-"""A shop for the tests of the page: `page_shop.py FOLDER [HOST]`. Without a host it runs alone. Files in the folder hold it up."""
+"""A shop for the tests of the page: `page_shop.py FOLDER [HOST]`.
+
+Without a host it runs alone. Files in the folder hold it up.
+"""
 
 import asyncio
 import sys

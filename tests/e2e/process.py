@@ -1,7 +1,8 @@
 """A participant's process for tests: the demo's agents, those of `odd_agents`, and a few more commands.
 
-``python -m tests.e2e.process SPEC.json``. Commands, one JSON document a line, one answer each: ``{"do": "statistics"}``,
-``{"do": "send", "agent": ..., "message": ["spoil", {...}]}``, ``{"do": "leave"}``, ``{"do": "dead-letters"}``.
+``python -m tests.e2e.process SPEC.json``. Commands, one JSON document a line, one answer each:
+``{"do": "statistics"}``, ``{"do": "send", "agent": ..., "message": ["spoil", {...}]}``,
+``{"do": "leave"}``, ``{"do": "dead-letters"}``.
 
 If the participant ends by an error, the process prints ``{"ended": sentence}``, and its exit code is 3.
 """

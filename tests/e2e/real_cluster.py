@@ -1,8 +1,8 @@
 """A cluster of real processes with failpoints that a test triggers one by one, and the checks that end each test.
 
-Every process is started with all failpoints that a test will use. A failpoint acts only if it finds its ticket, a file that
-the test creates at the right moment. The first process that passes the point removes the ticket and acts, once. So one
-cluster serves a whole row of faults.
+Every process is started with all failpoints that a test will use. A failpoint acts only if it finds its ticket, a file
+that the test creates at the right moment. The first process that passes the point removes the ticket and acts, once. So
+one cluster serves a whole row of faults.
 """
 
 from __future__ import annotations
@@ -151,7 +151,10 @@ class RealCluster(LocalCluster):
     # --- epochs ---
 
     async def begin(self, reason: str = "test") -> int:
-        """Start an epoch as soon as one can be, whoever leads; its number. Not for when the start itself is disturbed."""
+        """Start an epoch as soon as one can be, whoever leads; its number.
+
+        Not for when the start itself is disturbed.
+        """
 
         async def started() -> int:
             try:
@@ -311,7 +314,8 @@ async def real_cluster(
         variables: For every process.
         store: The store's folder, if not in `folder`.
         takes: Participants take the agents of those that stay away.
-        busy: Five times as much money moves, as in the demo. For tests of what is in flight: it takes almost half a core.
+        busy: Five times as much money moves, as in the demo. For tests of what is in flight: it takes almost half a
+        core.
     """
     cluster = RealCluster(
         folder,

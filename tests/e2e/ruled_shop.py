@@ -1,4 +1,6 @@
-"""``ruled_shop.py FOLDER HOST``: buyers on the host `shop`, and their rules on the host `judge`, which has no agents."""
+"""``ruled_shop.py FOLDER HOST``: buyers on the host `shop`, and their rules on the host `judge`, which has
+no agents.
+"""
 
 import asyncio
 import sys

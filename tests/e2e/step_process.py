@@ -1,8 +1,9 @@
 """A process whose agent charges once when it starts, at a bank that is a file; for tests that kill it.
 
-Arguments: folder, mode (``token``, ``resolve``, ``nothing``), ledger (``local`` or a Redis URL). Prints one JSON line when its
-turn is over or parked, or when it was ended. Its environment sets the failpoints of `protocol.system.failpoints`, and ``BANK_HANGS``:
-the name of a file. After the charge the call waits until that file is gone.
+Arguments: folder, mode (``token``, ``resolve``, ``nothing``), ledger (``local`` or a Redis URL). Prints one JSON line
+when its turn is over or parked, or when it was ended. Its environment sets the failpoints of
+`protocol.system.failpoints`, and ``BANK_HANGS``: the name of a file. After the charge the call waits until that file is
+gone.
 """
 
 import asyncio

@@ -1,4 +1,6 @@
-"""Two minutes of kills, freezes and twins on real processes, with the bank outside; a round of network failures; and a fleet."""
+"""Two minutes of kills, freezes and twins on real processes, with the bank outside; a round of network failures; and a
+fleet.
+"""
 
 import faulthandler
 import json
@@ -21,9 +23,24 @@ pytestmark = pytest.mark.timeout(SECONDS + 300)
 def test_whatever_is_killed_or_frozen_nothing_is_lost_and_nothing_happens_twice(tmp_path):
     faulthandler.cancel_dump_traceback_later()  # It would show where we wait after two minutes, which is no news.
     done = subprocess.run(
-        [sys.executable, "-m", "simulations.chaos", "--seconds", str(SECONDS), "--seed", "12", "--dir", str(tmp_path / "d"), "--json"],
-        capture_output=True, text=True, timeout=SECONDS + 280, check=False, cwd=ROOT,
-    )  # fmt: skip
+        [
+            sys.executable,
+            "-m",
+            "simulations.chaos",
+            "--seconds",
+            str(SECONDS),
+            "--seed",
+            "12",
+            "--dir",
+            str(tmp_path / "d"),
+            "--json",
+        ],
+        capture_output=True,
+        text=True,
+        timeout=SECONDS + 280,
+        check=False,
+        cwd=ROOT,
+    )
     document = json.loads(done.stdout) if done.stdout.strip() else {}
     assert done.returncode == 0, (document.get("problems"), done.stderr)
     assert sum(document["faults"].values()) > SECONDS / 10
@@ -41,9 +58,27 @@ def test_whatever_is_killed_or_frozen_nothing_is_lost_and_nothing_happens_twice(
 def test_whatever_the_network_between_hosts_does_nothing_happens_twice_and_the_views_say_it(tmp_path):
     need_namespaces()
     done = subprocess.run(
-        [sys.executable, "-m", "simulations.chaos", "--hosts", "--seconds", "1", "--seed", "1", "--participants", "3", "--dir", str(tmp_path / "d"), "--json"],
-        capture_output=True, text=True, timeout=SECONDS + 280, check=False, cwd=ROOT,
-    )  # fmt: skip
+        [
+            sys.executable,
+            "-m",
+            "simulations.chaos",
+            "--hosts",
+            "--seconds",
+            "1",
+            "--seed",
+            "1",
+            "--participants",
+            "3",
+            "--dir",
+            str(tmp_path / "d"),
+            "--json",
+        ],
+        capture_output=True,
+        text=True,
+        timeout=SECONDS + 280,
+        check=False,
+        cwd=ROOT,
+    )
     document = json.loads(done.stdout) if done.stdout.strip() else {}
     assert done.returncode == 0, (document.get("problems"), done.stderr)
     assert document["faults"] == dict.fromkeys(get_args(NetworkKind), 1)
@@ -59,9 +94,27 @@ def test_workers_of_one_database_outlast_a_failover_in_which_one_of_them_vanishe
     program("initdb")
     seed = next(n for n in range(999) if next(fleet_faults(n, 2, get_args(OneUrlKind))).kind == "vanish-and-failover")
     done = subprocess.run(
-        [sys.executable, "-m", "simulations.chaos", "--database", "--seconds", "1", "--seed", str(seed), "--participants", "2", "--dir", str(tmp_path / "d"), "--json"],
-        capture_output=True, text=True, timeout=SECONDS + 280, check=False, cwd=ROOT,
-    )  # fmt: skip
+        [
+            sys.executable,
+            "-m",
+            "simulations.chaos",
+            "--database",
+            "--seconds",
+            "1",
+            "--seed",
+            str(seed),
+            "--participants",
+            "2",
+            "--dir",
+            str(tmp_path / "d"),
+            "--json",
+        ],
+        capture_output=True,
+        text=True,
+        timeout=SECONDS + 280,
+        check=False,
+        cwd=ROOT,
+    )
     document = json.loads(done.stdout) if done.stdout.strip() else {}
     assert done.returncode == 0, (document.get("problems"), done.stderr)
     assert (document["faults"], document["rollbacks"]) == ({"vanish-and-failover": 1}, 0)
@@ -74,9 +127,29 @@ def test_a_fleet_with_its_log_in_postgresql_loses_no_input_changes_no_reply_and_
     need_namespaces()
     program("initdb")
     done = subprocess.run(
-        [sys.executable, "-m", "simulations.chaos", "--hosts", "--log", "postgres", "--seconds", "1", "--seed", "7", "--participants", "2", "--dir", str(tmp_path / "d"), "--json"],
-        capture_output=True, text=True, timeout=SECONDS + 280, check=False, cwd=ROOT,
-    )  # fmt: skip
+        [
+            sys.executable,
+            "-m",
+            "simulations.chaos",
+            "--hosts",
+            "--log",
+            "postgres",
+            "--seconds",
+            "1",
+            "--seed",
+            "7",
+            "--participants",
+            "2",
+            "--dir",
+            str(tmp_path / "d"),
+            "--json",
+        ],
+        capture_output=True,
+        text=True,
+        timeout=SECONDS + 280,
+        check=False,
+        cwd=ROOT,
+    )
     document = json.loads(done.stdout) if done.stdout.strip() else {}
     assert done.returncode == 0, (document.get("problems"), done.stderr)
     assert (document["faults"], document["version"]) == ({"vanish-and-database": 1}, 2)

@@ -1,4 +1,7 @@
-"""`examples/chat` in a browser, with four web workers. The model holds an answer after its first word where a test needs that."""
+"""`examples/chat` in a browser, with four web workers.
+
+The model holds an answer after its first word where a test needs that.
+"""
 
 import json
 import os

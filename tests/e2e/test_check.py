@@ -18,7 +18,8 @@ from tests.s3_server import BUCKET, seaweedfs, variables
 SHOP = Path(__file__).with_name("changing_shop.py")
 EACH_IN_A_FORK = """
 import json, os, sys
-import cleancut.sinks, coordinator.cli.commands.development.check, coordinator.runtime.embedded.folder, participant.testing.check.run
+import cleancut.sinks, coordinator.cli.commands.development.check
+import coordinator.runtime.embedded.folder, participant.testing.check.run
 from coordinator.cli.root import main
 for code in json.loads(sys.argv[1]):
     if not os.fork():
@@ -83,8 +84,13 @@ class Shop:
         world = self.world.read_text()
         said = subprocess.run(
             [sys.executable, "-u", "-c", EACH_IN_A_FORK, json.dumps([*cases]), *map(str, arguments)],
-            cwd=SHOP.parent, env=self.env, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=True,
-        ).stdout  # fmt: skip
+            cwd=SHOP.parent,
+            env=self.env,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            check=True,
+        ).stdout
         for code, (wanted, *words) in cases.items():
             text, _, said = said.partition("ended with ")
             exit_code, _, said = said.partition("\n")

@@ -1,4 +1,6 @@
-"""An operator's commands and routes for dead letters and stopped agents, against real coordinators, sockets and disks."""
+"""An operator's commands and routes for dead letters and stopped agents, against real coordinators, sockets
+and disks.
+"""
 
 from dataclasses import dataclass
 

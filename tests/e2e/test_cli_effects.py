@@ -263,7 +263,9 @@ class Victim:
 
 
 async def test_what_a_killed_participant_left_in_doubt_is_found_and_settled_after_its_return(tmp_path: Path) -> None:
-    """The charge was made, and the process died before it knew: nothing is done again until somebody has said what became of it."""
+    """The charge was made, and the process died before it knew: nothing is done again until somebody has said what
+    became of it.
+    """
     async with shop(tmp_path, recovery="auto") as world:
         victim = Victim(world, tmp_path, "p1", "a", "b")
         try:

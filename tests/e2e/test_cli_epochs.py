@@ -1,4 +1,6 @@
-"""The example's cluster through the command line: it is started, and its epochs are shown, verified, damaged and explained."""
+"""The example's cluster through the command line: it is started, and its epochs are shown, verified, damaged and
+explained.
+"""
 
 import signal
 import sys

@@ -1,4 +1,6 @@
-"""Wall clocks that jump by hours while epochs are open (D15): every process under libfaketime, monotonic time left alone."""
+"""Wall clocks that jump by hours while epochs are open (D15): every process under libfaketime, monotonic time left
+alone.
+"""
 
 import asyncio
 import signal
@@ -22,7 +24,9 @@ HOUR_NS = 3_600_000_000_000
 
 
 def library() -> str:
-    """The library that `faketime` puts before every other; the dynamic linker may have to fill in a part of its path."""
+    """The library that `faketime` puts before every other; the dynamic linker may have to fill in a part of
+    its path.
+    """
     command = [program("faketime"), "now", "sh", "-c", "echo $LD_PRELOAD"]
     return subprocess.run(command, capture_output=True, text=True, check=True).stdout.strip()
 
@@ -43,8 +47,8 @@ def faked(clock: Path) -> dict[str, str]:
 async def test_clock_that_jumps_an_hour_back_and_forth_during_epochs_changes_no_number_and_no_deadline(tmp_path):
     """Numbers only grow, durations are those of the monotonic clock, history is in the order of numbers, not of times.
 
-    Each epoch is held open by a participant that is stopped until the coordinator believes the new time. The deadline is
-    15 s: by the wall clock each epoch misses it by an hour, or would have an hour more.
+    Each epoch is held open by a participant that is stopped until the coordinator believes the new time. The deadline
+    is 15 s: by the wall clock each epoch misses it by an hour, or would have an hour more.
     """
     folder = tmp_path / "cluster"
     folder.mkdir()
@@ -80,7 +84,9 @@ async def test_clock_that_jumps_an_hour_back_and_forth_during_epochs_changes_no_
 @pytest.mark.parametrize("offset", [3600, -3600])
 @pytest.mark.parametrize("durability", ["epoch", "turn"])
 async def test_a_durable_timer_keeps_its_time_when_the_clocks_are_set_by_an_hour(tmp_path, durability, offset):
-    """Its participant dies, and later the coordinator as well: neither the rollback nor the log asks for the time of day."""
+    """Its participant dies, and later the coordinator as well: neither the rollback nor the log asks for the time of
+    day.
+    """
     folder = tmp_path / "cluster"
     folder.mkdir()
     clock = tmp_path / "clock"
@@ -122,7 +128,9 @@ async def _believes(cluster, offset):
 
 @pytest.mark.thorough
 async def test_two_triggers_at_one_instant_never_share_a_number(tmp_path):
-    """Numbers come from the log, not from a clock: one trigger starts an epoch, the other is refused or gets the next number."""
+    """Numbers come from the log, not from a clock: one trigger starts an epoch, the other is refused or gets the next
+    number.
+    """
     async with real_cluster(tmp_path, participants=1) as cluster:
         await cluster.commit_one()
         started = []

@@ -87,7 +87,8 @@ async def test_input_of_a_killed_participant_without_agents_is_handled_once_and_
     async with services(tmp_path, durability) as running:
         host = await running.start("a")
         accepted = []
-        # The second one's input waits at the sender, over an epoch and two of its lives, since nobody hosts its agent yet.
+        # The second one's input waits at the sender, over an epoch and two of its lives, since nobody hosts its agent
+        # yet.
         for target in ("a", "late", "a"):
             gateway = await running.start("gateway", f"gateway:worker/{target}")
             accepted += [await said(gateway) for _ in range(40)]

@@ -1,4 +1,6 @@
-"""Coordinators with thousands of idle connections, many requests, or long pauses: epochs go on, and nobody is fenced."""
+"""Coordinators with thousands of idle connections, many requests, or long pauses: epochs go on, and nobody
+is fenced.
+"""
 
 import asyncio
 import contextlib
@@ -91,7 +93,9 @@ async def _nothing_open(cluster):
 
 @pytest.mark.thorough
 async def test_leader_that_sleeps_longer_than_all_leases_costs_nobody_its_session(tmp_path):
-    """Participants go over to the next leader within their leases; the sleeper wakes up with old clocks and fences nobody."""
+    """Participants go over to the next leader within their leases; the sleeper wakes up with old clocks and fences
+    nobody.
+    """
     async with real_cluster(tmp_path, coordinators=3, participants=3) as cluster:
         await cluster.commit_one()
         before = await _sessions(cluster)

@@ -1,4 +1,6 @@
-"""`cleancut coordinators add | remove` on real processes, under a participant and a client that know only the first one."""
+"""`cleancut coordinators add | remove` on real processes, under a participant and a client that know only the first
+one.
+"""
 
 import asyncio
 import json
@@ -60,7 +62,8 @@ async def test_one_coordinator_becomes_three_others_while_the_cluster_works(tmp_
             assert "lease_ms = 20000" in (folder / "c3.toml").read_text()
             assert await client.call("counter/a", Add(1), timeout=60) == 2
 
-            # The two know each other, though the settings of a2 do not name c3. The participant and the client find them.
+            # The two know each other, though the settings of a2 do not name c3. The participant and the client find
+            # them.
             cluster.end("c1", signal.SIGKILL)
             assert await client.call("counter/a", Add(1), timeout=60) == 3
 

@@ -1,4 +1,6 @@
-"""The demo as its users run it: real processes that are killed, every cut added up, every charge counted at the bank."""
+"""The demo as its users run it: real processes that are killed, every cut added up, every charge counted at
+the bank.
+"""
 
 import json
 import os
@@ -83,7 +85,7 @@ def test_a_demo_that_charges_without_a_step_finds_its_duplicates_and_fails(tmp_p
     """What the demo says when all is well is worth something only if it says otherwise when it is not."""
     code, document, errors = run_demo(
         "--seconds", "5", "--coordinators", "1", "--careless", "--dir", str(tmp_path / "d")
-    )  # fmt: skip
+    )
     assert code == 4, errors
     assert document["charges_duplicated"] > 0
     assert document["consistent"] is False
@@ -149,9 +151,15 @@ def test_a_script_runs_on_real_processes_and_every_cut_holds_the_files_tokens(ca
     snapshots = sum(line.startswith("snapshot ") for line in events.read_text().splitlines())
     assert snapshots
     code, document, errors = run_demo(
-        "--topology", str(top), "--events", str(events),
-        "--coordinators", "1", "--dir", str(tmp_path / "d"),
-    )  # fmt: skip
+        "--topology",
+        str(top),
+        "--events",
+        str(events),
+        "--coordinators",
+        "1",
+        "--dir",
+        str(tmp_path / "d"),
+    )
     assert code == 0, errors
     assert document["epochs_committed"] == snapshots
     assert document["totals"] == [document["total_expected"]] * snapshots
@@ -180,8 +188,11 @@ def test_a_wrong_script_is_refused_with_file_and_line_before_anything_starts(tmp
     (tmp_path / "a.events").write_text(events)
     done = subprocess.run(
         demo_command("--topology", str(tmp_path / "a.top"), "--events", str(tmp_path / "a.events")),
-        capture_output=True, text=True, timeout=60, check=False,
-    )  # fmt: skip
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
     assert done.returncode == 2
     assert expected in done.stderr
     assert "Traceback" not in done.stderr

@@ -1,4 +1,6 @@
-"""An epoch of a running cluster becomes another cluster, with real processes: both go on, neither knows of the other."""
+"""An epoch of a running cluster becomes another cluster, with real processes: both go on, neither knows of
+the other.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""A host acknowledges input, and others take over its agents. It comes back and replays the input, which happens once."""
+"""A host acknowledges input, and others take over its agents.
+
+It comes back and replays the input, which happens once.
+"""
 
 from contextlib import asynccontextmanager
 

@@ -1,4 +1,6 @@
-"""A leader that is stopped, not killed, and wakes up when another one has gone on (D6); and the journal's crash points."""
+"""A leader that is stopped, not killed, and wakes up when another one has gone on (D6); and the journal's
+crash points.
+"""
 
 import asyncio
 import shutil
@@ -16,7 +18,8 @@ pytestmark = pytest.mark.timeout(240)
 
 @pytest.mark.thorough
 async def test_leader_that_sleeps_after_all_reports_wakes_up_deposed(tmp_path):
-    """SIGSTOP with all reports in, and again with the seal logged: the next leader commits that epoch and one more, then SIGCONT.
+    """SIGSTOP with all reports in, and again with the seal logged: the next leader commits that epoch and one more,
+    then SIGCONT.
 
     The sleeper's own work goes on when it wakes: it assembles, and writes the manifest. There must be one manifest per
     epoch all the same, and no read that it answers as a leader.
@@ -45,7 +48,10 @@ async def test_leader_that_sleeps_after_all_reports_wakes_up_deposed(tmp_path):
 
 
 async def _go_on_without(cluster, others, number):
-    """The others elect a leader, which commits the epoch and another one. Only they are asked: a stopped process hangs."""
+    """The others elect a leader, which commits the epoch and another one.
+
+    Only they are asked: a stopped process hangs.
+    """
     everybody = cluster.coordinators
     cluster.coordinators = others
     try:

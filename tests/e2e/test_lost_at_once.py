@@ -1,4 +1,6 @@
-"""A process that is killed is lost as soon as its machine refuses a connection: long before suspicion alone would do."""
+"""A process that is killed is lost as soon as its machine refuses a connection: long before suspicion alone
+would do.
+"""
 
 from __future__ import annotations
 

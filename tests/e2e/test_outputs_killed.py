@@ -86,7 +86,9 @@ class Shop:
             process._transport.close()
 
     async def sell(self, number: int) -> None:
-        """Send a sale again with the same token until there is an answer, as a client does that wants it to happen once."""
+        """Send a sale again with the same token until there is an answer, as a client does that wants it to happen
+        once.
+        """
         agent = "till/a" if number % 2 else "till/b"
         order = {"type": "Sale", "body": {"number": number}, "token": f"sale-{number}"}
 
@@ -110,7 +112,10 @@ class Shop:
         await until(committed, "an epoch commits", 60)
 
     async def written(self, count: int) -> None:
-        """Take epochs until this many lines are in the file. A later epoch releases what was in flight at an earlier one."""
+        """Take epochs until this many lines are in the file.
+
+        A later epoch releases what was in flight at an earlier one.
+        """
         for _ in range(20):
             await self.epoch()
             try:

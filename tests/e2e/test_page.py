@@ -1,4 +1,6 @@
-"""The page in a browser: on the shop of `page_shop.py` as a cluster with three hosts, and as a program with one folder."""
+"""The page in a browser: on the shop of `page_shop.py` as a cluster with three hosts, and as a program with
+one folder.
+"""
 
 import http.client
 import json
@@ -135,7 +137,10 @@ class Tab:
 
 @pytest.fixture(scope="module")
 def open_tab(browser):  # noqa: F811
-    """Opens tabs of browsers that share nothing. They fail on a script's error, a breach of the policy, or a foreign request."""
+    """Opens tabs of browsers that share nothing.
+
+    They fail on a script's error, a breach of the policy, or a foreign request.
+    """
 
     @contextmanager
     def opened(url):

@@ -38,7 +38,9 @@ async def cluster(tmp_path_factory):
 @pytest.mark.thorough(but=["local.frozen", "snapshot.after_put", "report.after_send"])
 @pytest.mark.parametrize("step", STEPS)
 async def test_participant_killed_at_this_step_aborts_its_epoch_by_name_and_may_come_back(cluster, step):
-    """The epoch ends as soon as the lease does, long before its deadline; a new life under the old name is in the next one."""
+    """The epoch ends as soon as the lease does, long before its deadline; a new life under the old name is in the next
+    one.
+    """
     cluster.ticket(step, of=VICTIM)
     number = await cluster.begin()
     await cluster.has_ended_with(cluster.participants[VICTIM])
@@ -61,7 +63,10 @@ async def test_participant_killed_at_this_step_aborts_its_epoch_by_name_and_may_
 
 
 async def test_silent_participant_is_named_within_the_deadline_and_a_slack(cluster):
-    """D1: shorter than its lease, longer than the deadline. The record names it, its phase, and when it was last heard."""
+    """D1: shorter than its lease, longer than the deadline.
+
+    The record names it, its phase, and when it was last heard.
+    """
     await cluster.call("PUT", "/v1/policy", {"deadline_ms": 1_000})
     before = await cluster.commit_one()
     stopped = cluster.participants[VICTIM]
@@ -118,7 +123,10 @@ async def test_participant_that_sleeps_past_its_lease_is_fenced_and_ends_with_a_
 
 @pytest.mark.thorough
 async def test_a_join_a_leave_and_a_return_in_the_middle_of_an_epoch(cluster):
-    """D14: while an epoch is open one leaves in order, one is removed and comes back under its name. Nobody waits for the dead."""
+    """D14: while an epoch is open one leaves in order, one is removed and comes back under its name.
+
+    Nobody waits for the dead.
+    """
     cluster.ticket("local.encoded", of="bank-1")  # One participant's part takes 1.2 s: time for all of this.
     number = await cluster.begin()
     await until(lambda: cluster.fired("local.encoded"), "the epoch is held open")

@@ -1,4 +1,7 @@
-"""An epoch that was taken on six hosts is restored on two, and then on twelve (D12). A twin freezes inside a charge (A8)."""
+"""An epoch that was taken on six hosts is restored on two, and then on twelve (D12).
+
+A twin freezes inside a charge (A8).
+"""
 
 import asyncio
 import signal
@@ -134,7 +137,10 @@ async def a_newcomer_gives_its_agent_to(cluster, name, *, held):
 
 @pytest.mark.thorough
 async def test_charges_of_one_that_never_comes_back_are_found_out_by_who_takes_its_agents(tmp_path):
-    """It is killed inside a charge, after others since the epoch. Nobody can read the effect ledger on its disk any more."""
+    """It is killed inside a charge, after others since the epoch.
+
+    Nobody can read the effect ledger on its disk any more.
+    """
     cluster = LocalCluster(tmp_path, coordinator_count=1)
     await asyncio.to_thread(cluster.prepare, {"kind": "manual", "pause_ms": 0})
     outside = await charges.start_bank(tmp_path)

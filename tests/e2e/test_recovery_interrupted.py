@@ -57,7 +57,9 @@ async def sessions_of(cluster, name):
 async def test_participant_that_freezes_at_this_step_of_a_restore_and_wakes_after_its_successor_has_no_effect(
     cluster, step
 ):
-    """A8 in the middle of a restore: one is killed, another falls asleep while it takes its part; both are started anew."""
+    """A8 in the middle of a restore: one is killed, another falls asleep while it takes its part; both are started
+    anew.
+    """
     before = (await status(cluster))["incarnation"]
     await cluster.commit_one()
     cluster.ticket(step, of=OTHER)

@@ -1,4 +1,6 @@
-"""`epoch restore --map` with real processes: accounts come back under other names on another host, with all their money."""
+"""`epoch restore --map` with real processes: accounts come back under other names on another host, with all their
+money.
+"""
 
 import msgspec
 import pytest

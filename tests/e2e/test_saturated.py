@@ -1,4 +1,6 @@
-"""A process whose event loop never rests still runs its threads: the log, uploads, and the coordinator of its folder."""
+"""A process whose event loop never rests still runs its threads: the log, uploads, and the coordinator of
+its folder.
+"""
 
 from pathlib import Path
 

@@ -1,4 +1,6 @@
-"""A savepoint as an operator uses it: one command before something daring, another one to go back, whatever died between."""
+"""A savepoint as an operator uses it: one command before something daring, another one to go back, whatever died
+between.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""A leader is killed between seal and manifest, and an object that the manifest needs is damaged: real processes, real files."""
+"""A leader is killed between seal and manifest, and an object that the manifest needs is damaged: real processes, real
+files.
+"""
 
 import os
 from pathlib import Path

@@ -27,7 +27,9 @@ async def turns(cluster):
 
 
 async def test_full_disk_aborts_with_errno_while_agents_work_on_and_room_heals_it_without_a_restart(tmp_path):
-    """The disk fills up between two epochs; the epoch names participant, phase and ENOSPC; the one after has room again."""
+    """The disk fills up between two epochs; the epoch names participant, phase and ENOSPC; the one after has room
+    again.
+    """
     folder = tmp_path / "cluster"
     folder.mkdir()
     with small_disk(tmp_path / "disk", "8m") as disk:

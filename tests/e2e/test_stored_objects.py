@@ -1,4 +1,6 @@
-"""Objects of a committed epoch that are gone, torn, rotten, swapped or hostile: found offline, named, never half taken (A9, A13)."""
+"""Objects of a committed epoch that are gone, torn, rotten, swapped or hostile: found offline, named, never half taken
+(A9, A13).
+"""
 
 import itertools
 import json

@@ -1,4 +1,7 @@
-"""Strangers connect to a participant's port while epochs go on. What they send is refused and counted, and changes nothing."""
+"""Strangers connect to a participant's port while epochs go on.
+
+What they send is refused and counted, and changes nothing.
+"""
 
 import asyncio
 import contextlib
@@ -114,7 +117,9 @@ async def rises(cluster, before, name, by=1):
 
 
 async def test_first_messages_of_strangers_are_refused(cluster, wire, unharmed):
-    """No handshake, a wrong one, one for another cluster or participant, one that is too long, one without the secret."""
+    """No handshake, a wrong one, one for another cluster or participant, one that is too long, one without
+    the secret.
+    """
 
     def hello(**changes):
         fields = {"cluster": cluster.name, "source": "bank-9", "target": TARGET, "nonce": bytes(16), **changes}
@@ -181,7 +186,10 @@ async def test_bytes_that_are_no_http_and_connections_that_hang_harm_nothing(clu
 
 @pytest.mark.thorough
 async def test_a_captured_connection_that_is_played_again_is_refused(cluster, wire, unharmed):
-    """The bytes of a real peer are sent again, with its handshake. They are refused because the challenge is a new one."""
+    """The bytes of a real peer are sent again, with its handshake.
+
+    They are refused because the challenge is a new one.
+    """
     captured = await until(lambda: next((bytes(each) for each in wire.captured if len(each) > 2_000), None), "traffic")
     assert captured.startswith(b"GET " + PATH.encode())
     for _ in range(3):
@@ -195,7 +203,9 @@ async def test_a_captured_connection_that_is_played_again_is_refused(cluster, wi
 
 
 async def test_frames_that_are_forged_or_stale_or_played_again_are_dropped_and_counted(cluster, wire, unharmed):
-    """Through the handshake by a stolen secret even: frames stand for themselves, each by its own key, sessions and number."""
+    """Through the handshake by a stolen secret even: frames stand for themselves, each by its own key, sessions and
+    number.
+    """
     rows = (await cluster.call("GET", "/v1/participants?fresh=1"))["participants"]
     sessions = {row["id"]: row["session"] for row in rows}
     right = FrameCodec(cluster_name(cluster.name), cluster.keys)

@@ -1,4 +1,7 @@
-"""Processes die while they log turns, and one only sleeps. Every turn that was acknowledged is in the log (I17, I22)."""
+"""Processes die while they log turns, and one only sleeps.
+
+Every turn that was acknowledged is in the log (I17, I22).
+"""
 
 import os
 import signal

@@ -1,4 +1,6 @@
-"""Agents that never stop working while epochs are taken: money, endless awaits, lists that grow, state that cannot be saved."""
+"""Agents that never stop working while epochs are taken: money, endless awaits, lists that grow, state that cannot be
+saved.
+"""
 
 import asyncio
 import itertools
@@ -56,7 +58,9 @@ async def test_money_is_conserved_in_each_of_thirty_epochs_under_traffic(cluster
 
 
 async def test_epoch_commits_while_a_handler_awaits_what_never_comes(cluster):
-    """D2: the snapshot holds the state before the turn, and the turn's message as the next to handle, marked as running."""
+    """D2: the snapshot holds the state before the turn, and the turn's message as the next to handle, marked as
+    running.
+    """
     await cluster.send("waiter/main", "ask", text="are you there?")
     record = await cluster.commit_one()
     # What is sent from outside needs its way to the agent: until an epoch shows the turn.
@@ -105,7 +109,9 @@ async def test_epoch_holds_the_list_as_it_was_at_the_cut_however_it_grows_during
 
 
 async def test_state_that_cannot_be_saved_aborts_its_epoch_by_name_and_nothing_else(cluster):
-    """A11: agent, key path and type, in under a second; agents work on, the last epoch stays good, and mending is enough."""
+    """A11: agent, key path and type, in under a second; agents work on, the last epoch stays good, and mending is
+    enough.
+    """
     good = await cluster.commit_one()
     before = await cluster.statistics("bank-3")
     await cluster.send("hoarder/main", "spoil", how="lock")
@@ -139,7 +145,9 @@ async def test_state_that_cannot_be_saved_aborts_its_epoch_by_name_and_nothing_e
 @pytest.mark.thorough
 @pytest.mark.parametrize("how", ["none", "lambda", "lock"])
 async def test_value_that_does_not_fit_its_field_is_refused_where_it_is_set_and_no_epoch_notices(cluster, how):
-    """A11: None in list[str], a lambda, a lock: the turn fails and leaves nothing; the message is put aside with the reason."""
+    """A11: None in list[str], a lambda, a lock: the turn fails and leaves nothing; the message is put aside with the
+    reason.
+    """
     count = len((await cluster.ask("bank-1", {"do": "dead-letters"}))["reasons"])
     await cluster.send("picky/main", "spoil", how=how)
 

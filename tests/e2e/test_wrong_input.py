@@ -1,4 +1,7 @@
-"""Mistakes that people make when they start a participant. Each ends with a clear message, and disturbs no other participant."""
+"""Mistakes that people make when they start a participant.
+
+Each ends with a clear message, and disturbs no other participant.
+"""
 
 import asyncio
 import json
@@ -101,7 +104,9 @@ async def test_wrong_cluster_is_refused_by_name(cluster, tmp_path):
 
 @pytest.mark.thorough
 async def test_hostile_names_are_refused_before_anything_is_connected(cluster):
-    """Paths, NUL, 300 characters, escape codes, markup, nothing, other letters: each by a sentence that is safe to print."""
+    """Paths, NUL, 300 characters, escape codes, markup, nothing, other letters: each by a sentence that is safe to
+    print.
+    """
     names = [
         "../../etc/passwd",
         "a\0b",

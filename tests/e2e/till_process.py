@@ -1,7 +1,8 @@
 """A participant whose agent writes a line for each sale, to a file that only grows; for tests that kill or freeze it.
 
-Arguments: a JSON document with ``id``, ``cluster``, ``coordinators``, ``store``, ``secret_file``, ``local`` and ``out``. Failpoints
-come by the environment. Prints a line of JSON when it is a member, and one when it is ended.
+Arguments: a JSON document with
+``id``, ``cluster``, ``coordinators``, ``store``, ``secret_file``, ``local`` and ``out``. Failpoints come by the
+environment. Prints a line of JSON when it is a member, and one when it is ended.
 """
 
 import asyncio

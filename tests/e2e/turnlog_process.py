@@ -1,4 +1,5 @@
-"""A process that logs turns as fast as it can, and prints each number that it was told is durable; for tests that kill it.
+"""A process that logs turns as fast as it can, and prints each number that it was told is durable; for tests that kill
+it.
 
 Arguments: folder, session.
 """

@@ -1,4 +1,7 @@
-"""One of two coders: ``python undo_program.py NAME SETTINGS``. While the file ``kill-NAME`` exists, an undo kills it half way."""
+"""One of two coders: ``python undo_program.py NAME SETTINGS``.
+
+While the file ``kill-NAME`` exists, an undo kills it half way.
+"""
 
 import asyncio
 import json

@@ -1,4 +1,7 @@
-"""A program with ``folder=`` whose turns sleep at once. Each line of its input names claims to begin; it prints its counters."""
+"""A program with ``folder=`` whose turns sleep at once.
+
+Each line of its input names claims to begin; it prints its counters.
+"""
 
 import asyncio
 import json

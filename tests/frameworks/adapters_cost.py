@@ -41,8 +41,10 @@ def script(call):
     return [("look_up", {"order": call.round})] if call.round < 2 else "".join(WORDS)
 
 
-# Each gives the kind, and a function that runs a bare turn after some messages. With `seen`, the model is a function that
-# leaves the messages of its last request there. `shape` is given the model's memory before each request, and may replace it.
+# Each gives the kind, and a function that runs a bare turn after some messages. With `seen`, the model is a function
+# that
+# leaves the messages of its last request there. `shape` is given the model's memory before each request, and may
+# replace it.
 
 
 def langgraph(seen, shape=None):
@@ -113,19 +115,49 @@ def openai_agents(seen, shape=None):
 
         async def stream_response(self, system_instructions, input, *_, **__):  # noqa: A002 - the SDK's name
             seen[:] = shape(input) if shape else input
-            key, text = f"{len(input)}", responses.ResponseOutputText(type="output_text", text="".join(WORDS), annotations=[])  # fmt: skip
-            message = responses.ResponseOutputMessage(id=f"msg_{key}", type="message", role="assistant", status="completed", content=[text])  # fmt: skip
+            key, text = (
+                f"{len(input)}",
+                responses.ResponseOutputText(type="output_text", text="".join(WORDS), annotations=[]),
+            )
+            message = responses.ResponseOutputMessage(
+                id=f"msg_{key}", type="message", role="assistant", status="completed", content=[text]
+            )
             if len(seen) != len(input):  # only the filter of a handoff can replace the memory
-                message = responses.ResponseFunctionToolCall(type="function_call", name="transfer_to_desk", call_id="call", arguments="{}")  # fmt: skip
-            whole = responses.Response(id=f"resp_{key}", created_at=1, model="m", object="response", output=[message], status="completed", tool_choice="auto", tools=[], parallel_tool_calls=False)  # fmt: skip
-            yield responses.ResponseTextDeltaEvent(type="response.output_text.delta", delta=text.text, item_id=f"msg_{key}", output_index=0, content_index=0, logprobs=[], sequence_number=0)  # fmt: skip
+                message = responses.ResponseFunctionToolCall(
+                    type="function_call", name="transfer_to_desk", call_id="call", arguments="{}"
+                )
+            whole = responses.Response(
+                id=f"resp_{key}",
+                created_at=1,
+                model="m",
+                object="response",
+                output=[message],
+                status="completed",
+                tool_choice="auto",
+                tools=[],
+                parallel_tool_calls=False,
+            )
+            yield responses.ResponseTextDeltaEvent(
+                type="response.output_text.delta",
+                delta=text.text,
+                item_id=f"msg_{key}",
+                output_index=0,
+                content_index=0,
+                logprobs=[],
+                sequence_number=0,
+            )
             yield responses.ResponseCompletedEvent(type="response.completed", response=whole, sequence_number=1)
 
     agents.set_tracing_disabled(True)
     settings = {"model": "m", "tools": [agents.function_tool(look_up)]} if seen is None else {"model": Model()}
     agent = agents.Agent(name="Desk", **settings)
     if shape:
-        agent.handoffs.append(agents.handoff(agent, input_filter=lambda data: data.clone(input_history=tuple(seen), pre_handoff_items=(), new_items=())))  # fmt: skip
+        agent.handoffs.append(
+            agents.handoff(
+                agent,
+                input_filter=lambda data: data.clone(input_history=tuple(seen), pre_handoff_items=(), new_items=()),
+            )
+        )
 
     async def bare(past):
         async for _ in agents.Runner.run_streamed(agent, [*past, {"role": "user", "content": TEXT}]).stream_events():
@@ -155,7 +187,10 @@ async def grow(adapter, turns, folder):
 
 
 async def side(adapter, row, given, pipe, past):
-    """`past` is None under Cleancut. It sends the messages that the bare side needs, and then its CPU for each cycle."""
+    """`past` is None under Cleancut.
+
+    It sends the messages that the bare side needs, and then its CPU for each cycle.
+    """
     seen, hosted, number = [] if row == "conversation" else None, past is None, 0
     kind, bare = ADAPTERS[adapter](seen)
     async with AsyncExitStack() as stack:
@@ -237,7 +272,8 @@ def main():
                 ratios = sorted(one / two for one, two in cycles)
                 ratio = statistics.median(ratios)
                 print(
-                    f"{row:12} {adapter:13} {hosted:6.1f} ms, bare {bare:6.1f} ms: {ratio:.2f} ({ratios[0]:.2f} to {ratios[-1]:.2f}); "
+                    f"{row:12} {adapter:13} {hosted:6.1f} ms, bare {bare:6.1f} ms: {ratio:.2f} ({ratios[0]:.2f} "
+                    f"to {ratios[-1]:.2f}); "
                     f"the goal of {BARS[row]} is {'met' if ratio <= BARS[row] else 'missed'}",
                     flush=True,
                 )

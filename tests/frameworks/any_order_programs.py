@@ -1,4 +1,6 @@
-"""Nodes and tools that ask about several people, in an order that each start is given anew, as a set of texts has it."""
+"""Nodes and tools that ask about several people, in an order that each start is given anew, as a set of texts
+has it.
+"""
 
 import asyncio
 import uuid

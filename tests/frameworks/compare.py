@@ -2,13 +2,13 @@
 
     python -m tests.frameworks.compare tests.frameworks.compared_langgraph [PROGRAM ...] [--no-kills] [--verbose]
 
-A *program* is a function marked `@program` that returns a `Talk`: an agent of the framework, what the user says to it, and
-what the model answers. Any module can have some, also outside of the repository.
+A *program* is a function marked `@program` that returns a `Talk`: an agent of the framework, what the user says to it,
+and what the model answers. Any module can have some, also outside of the repository.
 
-These must be the same, but for ids that are drawn anew: each request to a model with its whole body, each tool call, the
-questions to people, the answers or errors, and the files in the working folder. So under fire only the call that was
-interrupted is made again. A tool that was cut off must be in doubt unless the talk names it in `repeated`, and nothing else
-may be. A person then says that it did not happen, which is true.
+These must be the same, but for ids that are drawn anew: each request to a model with its whole body, each tool call,
+the questions to people, the answers or errors, and the files in the working folder. So under fire only the call that
+was interrupted is made again. A tool that was cut off must be in doubt unless the talk names it in `repeated`, and
+nothing else may be. A person then says that it did not happen, which is true.
 """
 
 import argparse
@@ -65,11 +65,13 @@ class Talk:
 
     Args:
         agent: As the framework's users write it.
-        texts: The user's messages. One that ends with an error comes last: what a program alone keeps of it is its own affair.
+        texts: The user's messages. One that ends with an error comes last: what a program alone keeps of it is its own
+        affair.
         plans: For a part of the user's last message, the model's answer in each round. Past their end it tells the
             tools' results. A message without a plan is read as `follow_plan` reads it. An answer is what a script of
             `StandInModel` returns, `BREAK`, `OVERFLOW`, or a function of the call that gives one of these.
-        script: A function of the call that comes before the plans, unless it returns None. ``call.before`` is how often the
+        script: A function of the call that comes before the plans, unless it returns None. ``call.before`` is how often
+        the
             same request has ended before.
         person: Gives the answer to a question.
         repeated: Tools that must be made again after a kill, without a person.
@@ -129,7 +131,8 @@ def gate(tool, arguments):
         act_blocking(f"{tool} {json.dumps(plain(arguments), sort_keys=True)}{_GATE}")
 
 
-# --- in the process that has the framework ---------------------------------------------------------------------------------
+# --- in the process that has the framework
+# ---------------------------------------------------------------------------------
 
 
 def prepare(module, name, work):
@@ -228,7 +231,8 @@ def warm(*programs):
     )
 
 
-# --- in the test's process -------------------------------------------------------------------------------------------------
+# --- in the test's process
+# -------------------------------------------------------------------------------------------------
 
 
 def same_form(value):
@@ -243,7 +247,10 @@ def _request(call):
 
 
 class Comparison:
-    """`beside`: another module of programs for the same framework. Sharing its warm process saves seconds of imports."""
+    """`beside`: another module of programs for the same framework.
+
+    Sharing its warm process saves seconds of imports.
+    """
 
     def __init__(self, rig, module, name, beside=None):
         self.rig, self._module, self._work = rig, beside or module, rig.folder / "work"
@@ -309,7 +316,9 @@ class Comparison:
     def _read(self, answers):
         rig, books = self.rig, {"tool calls": [], "questions": [], "doubts": []}
         notes = [json.loads(line) for line in (rig.folder / "books").read_text().splitlines()]
-        for book, what, _ in {token or number: (book, what, token) for number, (book, what, token) in enumerate(notes)}.values():  # fmt: skip
+        for book, what, _ in {
+            token or number: (book, what, token) for number, (book, what, token) in enumerate(notes)
+        }.values():
             books[book].append(what if book == "doubts" else same_form(what))
         acts = [each.said for each in rig.world.calls if each.state == "answered" and not each.said.endswith(_GATE)]
         files = [each for each in self._work.rglob("*") if each.is_file()]
@@ -426,7 +435,13 @@ def main():
                 found = [str(error)[-1500:]]
         runs = comparison.runs if comparison else {}
         counts = [f"{len(runs[ALONE][book])} {book}" for book in ("requests", "tool calls") if runs]
-        print(f"{name}: {'DIFFERS' if found else 'same'}", *counts, f"{rig.kills} kills", f"{time.monotonic() - begun:.1f} s", sep=", ")  # fmt: skip
+        print(
+            f"{name}: {'DIFFERS' if found else 'same'}",
+            *counts,
+            f"{rig.kills} kills",
+            f"{time.monotonic() - begun:.1f} s",
+            sep=", ",
+        )
         print("".join(f"    {each}\n" for each in found), end="", flush=True)
         for way, run in runs.items() if given.verbose else ():
             print(f"=== {way}\n{comparison.logs[way]}", *run["tool calls"], run["answers"], sep="\n")

@@ -1,4 +1,6 @@
-"""Programs for `compare`: deepagents, langgraph-supervisor, langgraph-swarm, each middleware of LangChain, and plain graphs."""
+"""Programs for `compare`: deepagents, langgraph-supervisor, langgraph-swarm, each middleware of LangChain, and plain
+graphs.
+"""
 
 import asyncio
 import functools
@@ -155,7 +157,8 @@ def decide(*kinds):
     }
 
 
-# --- deepagents ------------------------------------------------------------------------------------------------------------
+# --- deepagents
+# ------------------------------------------------------------------------------------------------------------
 
 IN_STATE = ("write_file", "edit_file", "read_file", "ls", "grep", "glob", "write_todos")
 
@@ -253,7 +256,8 @@ def summary(call):
     return "They have talked." if call.body["model"] == "summary" else None
 
 
-# --- teams -----------------------------------------------------------------------------------------------------------------
+# --- teams
+# -----------------------------------------------------------------------------------------------------------------
 
 
 @program
@@ -271,7 +275,8 @@ def swarm():
     return GraphTalk(graph, "DO transfer_to_bob() | buy(tea)", "thanks", repeated=["transfer_to_bob"])
 
 
-# --- the middleware of LangChain -------------------------------------------------------------------------------------------
+# --- the middleware of LangChain
+# -------------------------------------------------------------------------------------------
 
 
 def middleware_without_a_program():
@@ -286,7 +291,10 @@ def decider():
     from langchain_core.decisions import BaseDecisionModel, ClassifierResponse
 
     class Decider(BaseDecisionModel):
-        """A decision model with a plain client, as those of the providers are. The stand-in does not speak their API."""
+        """A decision model with a plain client, as those of the providers are.
+
+        The stand-in does not speak their API.
+        """
 
         model: str = "decider"
 
@@ -295,7 +303,12 @@ def decider():
             return "stand-in"
 
         def _classify(self, state, questions):
-            asked = [{"role": "user", "content": json.dumps(state.get("tool_call", {}).get("args") if isinstance(state, dict) else "")}]  # fmt: skip
+            asked = [
+                {
+                    "role": "user",
+                    "content": json.dumps(state.get("tool_call", {}).get("args") if isinstance(state, dict) else ""),
+                }
+            ]
             said = (
                 model().root_client.chat.completions.create(model=self.model, messages=asked).choices[0].message.content
             )
@@ -452,7 +465,8 @@ def tool_search():
     return GraphTalk(graph, "DO tool_search(buy) | buy(tea)", repeated=["tool_search"])
 
 
-# --- plain graphs ----------------------------------------------------------------------------------------------------------
+# --- plain graphs
+# ----------------------------------------------------------------------------------------------------------
 
 
 class Notes(MessagesState):
@@ -493,7 +507,9 @@ def nodes_side_by_side_with_a_retry_policy():
     async def read(topic: dict):
         return {"notes": [(await llm.ainvoke(topic["name"])).content]}
 
-    builder = StateGraph(Notes).add_node(read, retry_policy=RetryPolicy(initial_interval=0, jitter=False, retry_on=Exception))  # fmt: skip
+    builder = StateGraph(Notes).add_node(
+        read, retry_policy=RetryPolicy(initial_interval=0, jitter=False, retry_on=Exception)
+    )
     builder.add_conditional_edges(START, lambda _: [Send("read", {"name": each}) for each in ("news", "prices")])
     plans = {"prices": [lambda call: "High." if call.before else 503]}
     return GraphTalk(builder.compile(), {"notes": ["first"]}, plans=plans)

@@ -54,7 +54,12 @@ def warm_up():
 
 
 def agent(name="Desk", api=agents.OpenAIResponsesModel, **settings):
-    return Agent(name=name, instructions=settings.pop("instructions", f"You are {name}."), model=api(name, AsyncOpenAI(max_retries=0)), **settings)  # fmt: skip
+    return Agent(
+        name=name,
+        instructions=settings.pop("instructions", f"You are {name}."),
+        model=api(name, AsyncOpenAI(max_retries=0)),
+        **settings,
+    )
 
 
 @function_tool
@@ -81,7 +86,8 @@ class Cart:
     items: list[str] = field(default_factory=list)
 
 
-# --- tools -----------------------------------------------------------------------------------------------------------------
+# --- tools
+# -----------------------------------------------------------------------------------------------------------------
 
 
 @program
@@ -164,7 +170,10 @@ def mcp_server():
 
         async def list_tools(self, *_, **__):
             schema, marks = {"type": "object", "properties": {"what": {"type": "string"}}}, {"readOnlyHint": True}
-            return [types.Tool(name="buy", inputSchema=schema), types.Tool(name="look", inputSchema=schema, annotations=marks)]  # fmt: skip
+            return [
+                types.Tool(name="buy", inputSchema=schema),
+                types.Tool(name="look", inputSchema=schema, annotations=marks),
+            ]
 
         async def call_tool(self, tool_name, arguments, meta=None):
             text = await act(f"{tool_name} {arguments['what']}")
@@ -174,7 +183,10 @@ def mcp_server():
 
 
 async def as_native_calls(response):
-    """The stand-in only calls functions. This makes a call of ``shell_call`` or ``apply_patch_call`` an item of that type."""
+    """The stand-in only calls functions.
+
+    This makes a call of ``shell_call`` or ``apply_patch_call`` an item of that type.
+    """
 
     def native(item):
         if item.get("type") != "function_call":
@@ -200,7 +212,8 @@ def shell_and_patch_tools():
     return SdkTalk(desk, "work", plans={"work": [[patch, ("shell_call", {"action": {"commands": ["ls"]}})]]})
 
 
-# --- people ----------------------------------------------------------------------------------------------------------------
+# --- people
+# ----------------------------------------------------------------------------------------------------------------
 
 
 @program
@@ -213,11 +226,15 @@ def approvals():
 
 @program
 def picture_in_a_message():
-    parts = [{"type": "input_text", "text": "What is this?"}, {"type": "input_image", "image_url": PICTURE, "detail": "auto"}]  # fmt: skip
+    parts = [
+        {"type": "input_text", "text": "What is this?"},
+        {"type": "input_image", "image_url": PICTURE, "detail": "auto"},
+    ]
     return SdkTalk(agent(), parts, "thanks")
 
 
-# --- several agents --------------------------------------------------------------------------------------------------------
+# --- several agents
+# --------------------------------------------------------------------------------------------------------
 
 
 @program
@@ -226,12 +243,16 @@ def handoff_with_input_and_a_filter():
         wrapper.context.items.append(order.count)
 
     billing = agent("Billing", instructions=lambda wrapper, _: f"Bill {wrapper.context.items}.")
-    desk = agent(tools=[buy], handoffs=[handoff(billing, on_handoff=take, input_type=Order, input_filter=remove_all_tools)])  # fmt: skip
+    desk = agent(
+        tools=[buy], handoffs=[handoff(billing, on_handoff=take, input_type=Order, input_filter=remove_all_tools)]
+    )
 
     def script(call):
         return "Billed." if call.body["model"] == "Billing" else None
 
-    return SdkTalk(desk, 'DO buy(tea) | transfer_to_billing({"count": 2})', "thanks", script=script, context=lambda _: Cart())  # fmt: skip
+    return SdkTalk(
+        desk, 'DO buy(tea) | transfer_to_billing({"count": 2})', "thanks", script=script, context=lambda _: Cart()
+    )
 
 
 @program
@@ -270,7 +291,8 @@ def runner_in_a_tool():
     return SdkTalk(agent(tools=[delegate]), "DO delegate(tea)")
 
 
-# --- guardrails, outputs and limits ----------------------------------------------------------------------------------------
+# --- guardrails, outputs and limits
+# ----------------------------------------------------------------------------------------
 
 
 @program
@@ -337,7 +359,9 @@ def hooks_usage_and_an_input_filter():
         return agents.run.ModelInputData(data.model_data.input[-3:], f"So far: {data.context.items}")
 
     config = RunConfig(call_model_input_filter=shorten)
-    return SdkTalk(agent(tools=[buy]), "DO buy(tea)", "thanks", hooks=Count(), run_config=config, context=lambda _: Cart())  # fmt: skip
+    return SdkTalk(
+        agent(tools=[buy]), "DO buy(tea)", "thanks", hooks=Count(), run_config=config, context=lambda _: Cart()
+    )
 
 
 @program

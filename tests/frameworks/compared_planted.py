@@ -13,7 +13,9 @@ from tests.frameworks.rig import act
 
 async def ask(text: str) -> str:
     body = json.dumps({"model": "m", "messages": [{"role": "user", "content": text}]}).encode()
-    with await asyncio.to_thread(urllib.request.urlopen, f"{os.environ['OPENAI_BASE_URL']}/chat/completions", body) as answer:  # fmt: skip
+    with await asyncio.to_thread(
+        urllib.request.urlopen, f"{os.environ['OPENAI_BASE_URL']}/chat/completions", body
+    ) as answer:
         return json.load(answer)["choices"][0]["message"]["content"]
 
 

@@ -101,7 +101,8 @@ class Cart:
     items: list[str] = field(default_factory=list)
 
 
-# --- tools -----------------------------------------------------------------------------------------------------------------
+# --- tools
+# -----------------------------------------------------------------------------------------------------------------
 
 
 @program
@@ -187,7 +188,9 @@ def tool_search():
 
 @program
 def capability_on_demand():
-    shopping = capabilities.Capability(id="shop", description="Buys.", instructions="Be thrifty.", tools=[buy], defer_loading=True)  # fmt: skip
+    shopping = capabilities.Capability(
+        id="shop", description="Buys.", instructions="Be thrifty.", tools=[buy], defer_loading=True
+    )
     return AgentTalk(Agent(model(), capabilities=[shopping]), "DO load_capability(shop) | buy(tea)")
 
 
@@ -227,7 +230,8 @@ def message_that_a_tool_enqueues():
     return AgentTalk(Agent(model(), tools=[remind]), "DO remind()")
 
 
-# --- people ----------------------------------------------------------------------------------------------------------------
+# --- people
+# ----------------------------------------------------------------------------------------------------------------
 
 
 @program
@@ -258,7 +262,8 @@ def picture_in_a_message():
     return AgentTalk(Agent(model()), ["What is this?", PICTURE], "thanks")
 
 
-# --- agents inside of agents -----------------------------------------------------------------------------------------------
+# --- agents inside of agents
+# -----------------------------------------------------------------------------------------------
 
 
 @program
@@ -302,7 +307,8 @@ def direct_request_in_a_tool():
     return AgentTalk(Agent(model(), tools=[translate]), "DO translate(tea)")
 
 
-# --- outputs ---------------------------------------------------------------------------------------------------------------
+# --- outputs
+# ---------------------------------------------------------------------------------------------------------------
 
 
 @program
@@ -335,7 +341,8 @@ def tools_beside_the_output():
     return AgentTalk(agent, "order", plans={"order": [[("final_result", {"count": 1}), ("buy", {"what": "tea"})]]})
 
 
-# --- models and their errors -----------------------------------------------------------------------------------------------
+# --- models and their errors
+# -----------------------------------------------------------------------------------------------
 
 
 @program

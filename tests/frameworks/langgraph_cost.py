@@ -1,7 +1,8 @@
-"""``python -m tests.frameworks.langgraph_cost [TURNS]``: what a long conversation costs, beside LangGraph's `SqliteSaver`.
+"""``python -m tests.frameworks.langgraph_cost [TURNS]``: the cost of a long conversation, compared with `SqliteSaver`.
 
-A turn has three supersteps and four messages of 500 random characters. No model is called. Each way has a process. Bytes are all that it
-gives to write calls, with logs and epochs. Each way waits for the disk after each superstep. It needs Linux.
+A turn has three supersteps and four messages of 500 random characters. No model is called. Each way has a process.
+Bytes are all that it gives to write calls, with logs and epochs. Each way waits for the disk after each superstep. It
+needs Linux.
 """
 
 import asyncio
@@ -103,5 +104,6 @@ def measure(parent=None, turns=200):
 if __name__ == "__main__":
     for name, (size, early, late) in measure(None, *map(int, sys.argv[1:])).items():
         print(
-            f"{name:12} {size / 1e6:6.1f} MB written; CPU of a superstep: {early * 1e3:.1f} ms early, {late * 1e3:.1f} ms late"
+            f"{name:12} {size / 1e6:6.1f} MB written; CPU of a superstep: {early * 1e3:.1f} ms early, "
+            f"{late * 1e3:.1f} ms late"
         )

@@ -1,4 +1,5 @@
-"""pydantic-ai's own suite for durable engines. `test_pydantic_ai.py` runs it in a process with anyio's plugin of pytest.
+"""pydantic-ai's own suite for durable engines. `test_pydantic_ai.py` runs it in a process with anyio's plugin of
+pytest.
 
 A run is a turn. To recover it, the participant crashes, and the cluster goes back to the epoch before that turn.
 """

@@ -90,7 +90,8 @@ def perhaps_ask(q):
 desk, pay_once, paying_chain = Desk(), once(pay), llm | pay
 
 
-# --- they only compute and run agents ----------------------------------------------------------------------------------------
+# --- they only compute and run agents
+# ----------------------------------------------------------------------------------------
 
 
 @finds()
@@ -155,7 +156,8 @@ def steers(q: str, state: Annotated[dict, InjectedState]):
     return Command(update={"notes": [*state.get("notes", []), q], "messages": [ToolMessage(q, tool_call_id="1")]})
 
 
-# --- they act ------------------------------------------------------------------------------------------------------------------
+# --- they act
+# ------------------------------------------------------------------------------------------------------------------
 
 
 @finds("Path", after=2)

@@ -48,7 +48,9 @@ class RecipeRig(Rig):
 
 
 def environment(folder, name):
-    """The interpreter of an environment that has the recipe's packages and Cleancut. uv takes seconds where pip takes minutes."""
+    """The interpreter of an environment that has the recipe's packages and Cleancut. uv takes seconds where pip takes
+    minutes.
+    """
     uv, python = folder / "uv/bin/uv", folder / name / "bin/python"
     commands = [[sys.executable, "-m", "venv", "--without-pip", folder / each] for each in ("uv", name)]
     if not uv.exists():
@@ -73,7 +75,8 @@ def works(name, python):
         answered, cut = rig.model_calls() + rig.tool_calls(), rig.model_calls("cut") + rig.tool_calls("cut")
     print(
         f"{name}: {rig.kills} kills cut {cut.total()} calls; answered: {rig.model_calls().total()} model calls, "
-        f"{rig.tool_calls().total()} tool calls; twice: {[each for each in answered if answered[each] > 1]}; reply: {reply}",
+        f"{rig.tool_calls().total()} tool calls; twice: {[each for each in answered if answered[each] > 1]}; "
+        f"reply: {reply}",
         flush=True,
     )
     return reply == "Bought: tea, milk, jam" and answered == cut and list(answered.values()) == [1] * 6

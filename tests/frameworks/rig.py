@@ -52,7 +52,8 @@ _ASKING = threading.Lock()
 
 
 def follow_plan(call):
-    """The default script. For ``DO a(x) b(y) | c()`` it calls a and b side by side, then c, and then tells their results.
+    """The default script. For ``DO a(x) b(y) | c()`` it calls a and b side by side, then c, and then tells their
+    results.
 
     ``x`` goes to the tool's first parameter, unless it is a JSON object. ``FAIL 400`` gets that status. Other texts are
     repeated. Each text ends with a random word, so an answer that was paid twice differs.
@@ -127,7 +128,9 @@ class Rig:
         self.world.__exit__()
 
     def label(self, call):
-        """A tool call is known by what it does, and a model call by the user's last text and its round: ``hello #0``."""
+        """A tool call is known by what it does, and a model call by the user's last text and its round:
+        ``hello #0``.
+        """
         return call.said if call in self.world.calls else f"{call.said} #{call.round}"
 
     def model_calls(self, state="answered"):
@@ -258,7 +261,10 @@ class Process:
             print(self.output * show, end="")  # pytest shows it if the test fails
 
     def sleeps(self):
-        """Whether no thread runs, waits for a core or waits for the disk. So a busy machine makes no process look idle."""
+        """Whether no thread runs, waits for a core or waits for the disk.
+
+        So a busy machine makes no process look idle.
+        """
         try:
             stats = [each.read_text() for each in Path(f"/proc/{self.pid}/task").glob("*/stat")]
         except OSError:  # a thread has just ended
@@ -266,7 +272,8 @@ class Process:
         return all(stat.rpartition(")")[2].split()[0] not in "RD" for stat in stats)
 
 
-# --- the process that imports a module once, and forks -------------------------------------------------------------------
+# --- the process that imports a module once, and forks
+# -------------------------------------------------------------------
 
 
 @functools.cache

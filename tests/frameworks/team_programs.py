@@ -39,7 +39,10 @@ def courier():
 
 
 def warm_up():
-    """The clients build their classes at the first answer, which would cost each process a second. No thread outlives this."""
+    """The clients build their classes at the first answer, which would cost each process a second.
+
+    No thread outlives this.
+    """
 
     async def talk():
         async for _ in create_agent(ChatOpenAI(model="m"), [do]).astream({"messages": "hi"}, stream_mode="messages"):

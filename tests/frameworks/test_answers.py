@@ -96,9 +96,19 @@ def test_other_failures_after_the_status_200(kind, body, whole):
     [
         [{"usage": {"prompt_tokens": 111, "cache_read_input_tokens": 100, "completion_tokens": 22}}],
         [{"usage": {"prompt_tokens": 111, "completion_tokens": 2, "total_tokens": 133}}],
-        [{"response": {"usage": {"input_tokens": 111, "input_tokens_details": {"cached_tokens": 9}, "output_tokens": 22}}}],
         [
-            {"message": {"usage": {"input_tokens": 1, "cache_creation_input_tokens": 10, "cache_read_input_tokens": 100}}},
+            {
+                "response": {
+                    "usage": {"input_tokens": 111, "input_tokens_details": {"cached_tokens": 9}, "output_tokens": 22}
+                }
+            }
+        ],
+        [
+            {
+                "message": {
+                    "usage": {"input_tokens": 1, "cache_creation_input_tokens": 10, "cache_read_input_tokens": 100}
+                }
+            },
             {"content_block": {"input": {"input_tokens": 999}}, "usage": {"input_tokens": 1, "output_tokens": 22}},
         ],
         [{"usageMetadata": {"promptTokenCount": 111, "candidatesTokenCount": 2, "thoughtsTokenCount": 20}}],
@@ -106,7 +116,7 @@ def test_other_failures_after_the_status_200(kind, body, whole):
         [{"usage": {"inputTokens": 11, "cacheReadInputTokens": 100, "outputTokens": 22}}],
         [{"prompt_eval_count": 111, "eval_count": 22}],
     ],
-)  # fmt: skip
+)
 def test_each_token_counts_once(events):
     assert read(*sent(events))[1:] == (111, 22)
 

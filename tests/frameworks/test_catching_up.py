@@ -1,4 +1,7 @@
-"""A turn that runs again knows what was done inside steps that were cancelled or have failed. A cancelled one begins nothing there."""
+"""A turn that runs again knows what was done inside steps that were cancelled or have failed.
+
+A cancelled one begins nothing there.
+"""
 
 import asyncio
 import logging.handlers
@@ -33,7 +36,9 @@ def desk(work, tidy_up):
 
 
 async def in_tools(depth, run, call_id="1"):
-    return await tool_step(f"level {depth}", call_id, {}, run if depth == 1 else lambda: in_tools(depth - 1, run), cut_off="repeat")  # fmt: skip
+    return await tool_step(
+        f"level {depth}", call_id, {}, run if depth == 1 else lambda: in_tools(depth - 1, run), cut_off="repeat"
+    )
 
 
 async def stopped_and_killed(folder, depth, ends):

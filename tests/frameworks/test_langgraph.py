@@ -1,4 +1,7 @@
-"""`cleancut.langgraph.kind` in one process. LangGraph is imported in the tests, so that collecting them costs nothing."""
+"""`cleancut.langgraph.kind` in one process.
+
+LangGraph is imported in the tests, so that collecting them costs nothing.
+"""
 
 import asyncio
 import gc

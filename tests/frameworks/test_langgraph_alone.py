@@ -37,7 +37,10 @@ async def crashing(kind, message, gate, folder, *then):
         lost.cancel()
         await cluster.crash("p1")
         await cluster.restore(before)
-        return [await cluster.call("desk/ann", message, token="1"), *[await cluster.call("desk/ann", each) for each in then]]  # fmt: skip
+        return [
+            await cluster.call("desk/ann", message, token="1"),
+            *[await cluster.call("desk/ann", each) for each in then],
+        ]
 
 
 async def stop(host, text, when):
@@ -423,8 +426,14 @@ async def test_a_stopped_sub_agent_leaves_its_files_and_not_its_own_values(lg, l
     from deepagents import create_deep_agent
     from langchain.agents.middleware import TodoListMiddleware
 
-    work = [("write_file", {"file_path": "/a.txt", "content": "tea"}), ("write_todos", {"todos": [{"content": "pay", "status": "pending"}]})]  # fmt: skip
-    plans = {"go": [[("task", {"description": "work", "subagent_type": "clerk"})]], "work": [work, [("pay", {"what": "ann"})]]}  # fmt: skip
+    work = [
+        ("write_file", {"file_path": "/a.txt", "content": "tea"}),
+        ("write_todos", {"todos": [{"content": "pay", "status": "pending"}]}),
+    ]
+    plans = {
+        "go": [[("task", {"description": "work", "subagent_type": "clerk"})]],
+        "work": [work, [("pay", {"what": "ann"})]],
+    }
     rig.model.script = lambda call: plans[call.said][call.round]
     clerk = {"name": "clerk", "description": "Works.", "system_prompt": "Work.", "middleware": [TodoListMiddleware()]}
     hosts = [lg.kind("desk", create_deep_agent(llm, [lg.pay], subagents=[clerk], middleware=[TodoListMiddleware()]))]
@@ -477,7 +486,9 @@ async def test_work_side_by_side_finds_its_own_records_in_any_order(lg, llm, rig
             return ((await helper.ainvoke({"messages": [name]}))["messages"][-1].content, done.set())[0]
 
         both = RunnableLambda(in_thread, in_task)
-        runs.append(await (asyncio.to_thread(both.batch, ["tea", "milk"]) if what in work else both.abatch(["tea", "milk"])))  # fmt: skip
+        runs.append(
+            await (asyncio.to_thread(both.batch, ["tea", "milk"]) if what in work else both.abatch(["tea", "milk"]))
+        )
         await gate()
 
     kind = lg.kind("desk", lg.chain(node)) if where == "node" else lg.kind("desk", entrypoint()(node), input=str)

@@ -56,15 +56,17 @@ def writes_of(messages, rng):
     old, key = rng.choice(messages), f"new {rng.random()}"
     if rng.random() < 0.5:
         change_in_place(old := rng.choice(messages), rng)
-    written = rng.choice([
-        [],
-        [],
-        [old],
-        [old.model_copy(deep=True)],
-        [AIMessage("in its place", id=old.id)],
-        [RemoveMessage(rng.choice([each for each in messages if each is not old]).id)],
-        [ChatMessage("of another class", role="critic", id=f"{key} critic")] * (rng.random() < 0.2),
-    ])  # fmt: skip
+    written = rng.choice(
+        [
+            [],
+            [],
+            [old],
+            [old.model_copy(deep=True)],
+            [AIMessage("in its place", id=old.id)],
+            [RemoveMessage(rng.choice([each for each in messages if each is not old]).id)],
+            [ChatMessage("of another class", role="critic", id=f"{key} critic")] * (rng.random() < 0.2),
+        ]
+    )
     return [*written, AIMessage("ok", id=key)]
 
 

@@ -421,8 +421,10 @@ async def test_after_a_refusal_the_model_knows_of_the_payment_and_gets_no_oversi
         45000,
     )
     assert rig.model.calls[-1].body["input"][-1]["content"][1] == {
-        "type": "input_file", "file_data": "data:application/pdf;base64,JVBERg==", "filename": "bill.pdf"
-    }  # fmt: skip
+        "type": "input_file",
+        "file_data": "data:application/pdf;base64,JVBERg==",
+        "filename": "bill.pdf",
+    }
 
 
 def coder(sdk, done, hold=None):
@@ -443,7 +445,11 @@ def coder(sdk, done, hold=None):
             inputs.append(given["input"])
             at = sum(each.get("type", "").endswith("_output") for each in given["input"])
             words = {"type": "message", "role": "assistant", "content": [{"type": "output_text", "text": "done"}]}
-            item = calls[at] | {"call_id": f"c{at}"} if at < len(calls) and given["input"][-1].get("content") != "so?" else words  # fmt: skip
+            item = (
+                calls[at] | {"call_id": f"c{at}"}
+                if at < len(calls) and given["input"][-1].get("content") != "so?"
+                else words
+            )
             output = Response.construct(output=[item | {"id": f"i{at}", "status": "completed"}]).output
             return agents.ModelResponse(output, agents.Usage(), None)
 
@@ -580,9 +586,14 @@ async def test_a_step_in_doubt_is_no_error_of_a_tool(sdk, rig, tmp_path, text):
     tools = [*clerk.tools, clerk.as_tool("clerk", "", **taking), sdk.function_tool(delegate, **taking)]
     hosts = sdk.hosts(sdk.agents.Agent(name="Desk", tools=tools))
     rig.model.script = lambda call: (
-        "ok" if call.results else [("clerk", {"input": "slow"})] if "clerk(" in call.said
-        else [("slow", {})] if call.said == "slow" else follow_plan(call)
-    )  # fmt: skip
+        "ok"
+        if call.results
+        else [("clerk", {"input": "slow"})]
+        if "clerk(" in call.said
+        else [("slow", {})]
+        if call.said == "slow"
+        else follow_plan(call)
+    )
     async with Participant(hosts=hosts, folder=tmp_path / "host") as host:
         await host.ingest(ANN, Say(text))
         await until(lambda: began)

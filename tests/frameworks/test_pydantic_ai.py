@@ -47,8 +47,13 @@ def test_killed_in_each_call_a_turn_pays_for_each_once(rig):
     assert "we have no gin" in reply
     assert "You said: prices" in reply
     assert [role for role, *_ in lines] == [
-        "user", *["call"] * 4, *["result"] * 4, *["call"] * 3, *["result"] * 3, "assistant",
-    ]  # fmt: skip
+        "user",
+        *["call"] * 4,
+        *["result"] * 4,
+        *["call"] * 3,
+        *["result"] * 3,
+        "assistant",
+    ]
 
 
 @pytest.mark.parametrize("durability", ["turn", "epoch"])
@@ -197,7 +202,9 @@ def test_what_no_retry_can_mend_is_rejected_and_the_conversation_goes_on(rig):
 
 def test_after_a_refusal_the_model_knows_what_an_inner_agent_has_paid_and_a_large_result_is_shortened(rig):
     plan = rig.model.script
-    rig.model.script = lambda call: 401 if call.results == ["did pay 5"] else 400 if len(str(call.messages)) > 5000 else plan(call)  # fmt: skip
+    rig.model.script = lambda call: (
+        401 if call.results == ["did pay 5"] else 400 if len(str(call.messages)) > 5000 else plan(call)
+    )
     program = P + "answers", ["DO delegate(5)", "DO read(tea)", "hello"], False, 9
     rig.kill_at("read tea", *program)
     (_, large, hello), lines = rig.run(*program)

@@ -1,4 +1,7 @@
-"""``python -m tests.golden.make FOLDER [--rich | --sleepers]`` writes a store with two epochs. Add a new folder when a format changes."""
+"""``python -m tests.golden.make FOLDER [--rich | --sleepers]`` writes a store with two epochs.
+
+Add a new folder when a format changes.
+"""
 
 import asyncio
 import sys

@@ -1,4 +1,7 @@
-"""The program whose folder is ``three-logs``. ``python till.py FOLDER``, with a version that had three logs, wrote it."""
+"""The program whose folder is ``three-logs``.
+
+``python till.py FOLDER``, with a version that had three logs, wrote it.
+"""
 
 import asyncio
 import os

@@ -13,7 +13,9 @@ class Configuration:
     switches: str
     """As in `cut.pml`, without ``-D``."""
     states: int
-    """Distinct states of the complete search, exactly: a rule that went missing, or a fault that no longer happens, changes it."""
+    """Distinct states of the complete search, exactly: a rule that went missing, or a fault that no longer happens,
+    changes it.
+    """
     about: str
     quick: bool = True
     """Runs with the tests."""

@@ -1,8 +1,9 @@
 """I4: the recorded global state is reachable from where recording began, and where it ended is reachable from it.
 
-Chandy and Lamport prove this by swapping neighbouring events until everything that a process did before it recorded stands
-before everything that any process did after: the recorded state need never have been, but it might have. This is that
-proof as a program. It sorts the real history so, plays it again with the application's own step function, and demands
+Chandy and Lamport prove this by swapping neighbouring events until everything that a process did before it recorded
+stands before everything that any process did after: the recorded state need never have been, but it might have. This is
+that proof as a program. It sorts the real history so, plays it again with the application's own step function, and
+demands
 
 1. that each receive takes the head of its channel, in the sorted order too (an orphan cannot);
 2. that after the first part states and channels *are* the recorded ones;
@@ -10,11 +11,11 @@ proof as a program. It sorts the real history so, plays it again with the applic
 
 Independent of I1 to I3: it counts nothing, and needs neither sequence numbers, epochs on messages nor clocks.
 
-It judges applications whose step is a function of state and message (a handler that draws random numbers or asks a clock
-cannot be played again).
+It judges applications whose step is a function of state and message (a handler that draws random numbers or asks a
+clock cannot be played again).
 
-Source: Chandy & Lamport 1985, section 4, Theorem 1. Differs: a violated premise (a channel that is not FIFO, a marker that
-is late, a message that is not recorded) is reported by the first event or state that does not fit.
+Source: Chandy & Lamport 1985, section 4, Theorem 1. Differs: a violated premise (a channel that is not FIFO, a marker
+that is late, a message that is not recorded) is reported by the first event or state that does not fit.
 """
 
 from __future__ import annotations
@@ -53,7 +54,10 @@ class HistoryEvent(Generic[Message]):
     channel: Channel | None = None
     """Of a send or receive."""
     message: Message | None = None
-    """Of a send or receive; distinct for any two messages of one channel, or a swap goes unnoticed. Else what `step` needs."""
+    """Of a send or receive; distinct for any two messages of one channel, or a swap goes unnoticed.
+
+    Else what `step` needs.
+    """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -99,7 +103,8 @@ def judge_reachability(
 
     Args:
         initial: Participant -> state before the first event. Never changed here.
-        history: All events in the order in which they happened; of each participant first those with ``recorded=False``.
+        history: All events in the order in which they happened; of each participant first those with
+        ``recorded=False``.
         cut: What was recorded.
         final: Participant -> state after the last event.
         step: The application: state before an event and the event -> state after it. Pure.
@@ -132,7 +137,10 @@ def judge_reachability(
         channel = apart[0]
         return Refutation(
             fault=Fault.CHANNELS,
-            detail=f"{channel[0]}->{channel[1]} recorded {recorded.get(channel, [])!r}, in flight {in_flight.get(channel, [])!r}",
+            detail=(
+                f"{channel[0]}->{channel[1]} recorded {recorded.get(channel, [])!r}, in flight "
+                f"{in_flight.get(channel, [])!r}"
+            ),
         )
 
     wrong = _play(states, channels, (event for event in history if event.recorded), step)

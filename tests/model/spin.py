@@ -63,10 +63,12 @@ def search(switches: str, folder: Path, *, timeout_s: float, expected: int = 0) 
     shutil.copy(MODELS / model, folder / model)
     _run(["spin", "-a", *defines, model], folder, 60)
     level = "-O2" if expected >= OPTIMIZED_FROM else "-O0"
-    # HC4: a state is kept as a 64-bit hash. At 10 million states the odds that any two share one are below 1 in 100,000.
+    # HC4: a state is kept as a 64-bit hash. At 10 million states the odds that any two share one are below 1 in
+    # 100,000.
     options = ["-DSAFETY", "-DHC4", "-DVECTORSZ=2048", f"-DMEMLIM={MEMORY_MB}"]
     _run(["gcc", level, "-w", *options, "-o", "pan", "pan.c"], folder, 300)
-    # A hash table for 2**w states, which grows if it has to. Filling the default one with zeros takes longer than most searches.
+    # A hash table for 2**w states, which grows if it has to. Filling the default one with zeros takes longer than most
+    # searches.
     said = _run(["./pan", "-m200000", f"-w{max(20, expected.bit_length() + 1)}"], folder, timeout_s)
     violated = re.search(r"assertion violated \((.*)\) \(at depth", said)
     other = re.search(r"^pan:\d+: (.*)", said, re.MULTILINE)

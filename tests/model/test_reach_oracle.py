@@ -1,4 +1,6 @@
-"""The theorem of 1985 as an oracle: right snapshots pass, each planted bug is found, each demand has its own verdict."""
+"""The theorem of 1985 as an oracle: right snapshots pass, each planted bug is found, each demand has its
+own verdict.
+"""
 
 from __future__ import annotations
 

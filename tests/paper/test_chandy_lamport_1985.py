@@ -1,7 +1,7 @@
 """Chandy & Lamport, "Distributed Snapshots: Determining Global States of Distributed Systems", ACM TOCS 3(1), 1985.
 
-One test for each sentence of the algorithm's rules and of what the paper says follows from them. The sentences are restated
-in our words: process = participant, channel = channel, marker = marker. Three parts each: set up, step, check.
+One test for each sentence of the algorithm's rules and of what the paper says follows from them. The sentences are
+restated in our words: process = participant, channel = channel, marker = marker. Three parts each: set up, step, check.
 """
 
 from __future__ import annotations
@@ -248,7 +248,9 @@ def test_recorded_channel_holds_what_was_sent_before_the_senders_record_and_not_
 
 
 def test_no_message_is_recorded_as_received_that_is_not_recorded_as_sent():
-    """Reference: section 2.2, number of messages received along c before the record never exceeds those sent before it."""
+    """Reference: section 2.2, number of messages received along c before the record never exceeds those sent
+    before it.
+    """
     world = World({"p": 9, "q": 9}, [channel("p", "q"), channel("q", "p")])
     world.start("p", 1)
     world.send("p", "q", b"after", 1)

@@ -2,8 +2,8 @@
 
     python -m tests.property.fuzz FOLDER SECONDS [PART OF A NAME]
 
-An input is the name of a parser, a line end, and its bytes. The folder keeps the inputs that reach new code, and those that fail.
-With a file in place of the folder, that input is run once, without atheris.
+An input is the name of a parser, a line end, and its bytes. The folder keeps the inputs that reach new code, and those
+that fail. With a file in place of the folder, that input is run once, without atheris.
 """
 
 import hashlib

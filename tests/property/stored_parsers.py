@@ -1,6 +1,7 @@
 """For `parsers.py`: the readers of a coordinator's journal and snapshot, and of the records in a participant's log.
 
-A checksum refuses nearly every changed input before the code behind it runs. So most of these put the right one on first.
+A checksum refuses nearly every changed input before the code behind it runs. So most of these put the right one on
+first.
 """
 
 import json

@@ -1,7 +1,7 @@
 """The intake on a simulated disk that loses power, dies between any two operations, and fails to sync.
 
-What is checked: an input that was acknowledged enters, once, in order, under one id, whatever comes between; one that was not
-acknowledged enters at most once; a token is one input for ever (I14, I18, T14).
+What is checked: an input that was acknowledged enters, once, in order, under one id, whatever comes between; one that
+was not acknowledged enters at most once; a token is one input for ever (I14, I18, T14).
 """
 
 from __future__ import annotations

@@ -1,4 +1,6 @@
-"""P11 on real folders: handlers that are drawn from seeds see the same when they run again, and nothing is done twice."""
+"""P11 on real folders: handlers that are drawn from seeds see the same when they run again, and nothing is
+done twice.
+"""
 
 import asyncio
 import os

@@ -1,4 +1,6 @@
-"""Savepoints compared with a dictionary: whatever happens to the epochs, a name stands for the one that it was last given to."""
+"""Savepoints compared with a dictionary: whatever happens to the epochs, a name stands for the one that it was last
+given to.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Sleeper files against a dict: whatever is filed, lifted, forgotten, merged and moved, each reader finds the same agents."""
+"""Sleeper files against a dict: whatever is filed, lifted, forgotten, merged and moved, each reader finds the same
+agents.
+"""
 
 import os
 import random

@@ -1,4 +1,6 @@
-"""Every interleaving of a small system, not a sample: two overlapping epochs, a message each way, who starts and who hears."""
+"""Every interleaving of a small system, not a sample: two overlapping epochs, a message each way, who starts and who
+hears.
+"""
 
 from __future__ import annotations
 

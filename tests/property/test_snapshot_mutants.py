@@ -136,7 +136,9 @@ class KeepsReferencesToTheLastItemOnly(SnapshotMachine):
 
 
 class MarkerOvertakes(World):
-    """Markers go out by themselves, messages wait in a buffer: a marker is put before messages that were sent earlier."""
+    """Markers go out by themselves, messages wait in a buffer: a marker is put before messages that were
+    sent earlier.
+    """
 
     def send(self, source: str, target: str, payload: bytes, amount: int = 0) -> None:
         held = self.__dict__.setdefault("held", {})
@@ -199,7 +201,9 @@ def schedule_item(payload: bytes) -> bytes:
 # --- judges ---------------------------------------------------------------------------------------------------------
 
 REFUSALS = (AssertionError, SnapshotError, KeyError, IndexError)
-"""How a wrong machine shows: a check fails, a driver's number is refused, or there is nothing where something must be."""
+"""How a wrong machine shows: a check fails, a driver's number is refused, or there is nothing where something
+must be.
+"""
 
 
 def recorded_schedules_refuse(machine: Callable[..., SnapshotMachine], world_type: type[World] = World) -> bool:

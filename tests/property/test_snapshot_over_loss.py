@@ -1,4 +1,6 @@
-"""Snapshots on channels that lose, repeat and reorder: batches, markers inside them, reconnects; the cut is still the cut."""
+"""Snapshots on channels that lose, repeat and reorder: batches, markers inside them, reconnects; the cut is still the
+cut.
+"""
 
 from __future__ import annotations
 

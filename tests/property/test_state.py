@@ -1,4 +1,6 @@
-"""Agents' saved state against plain dicts: turns that commit or fail, cuts at any moment, epochs that end either way."""
+"""Agents' saved state against plain dicts: turns that commit or fail, cuts at any moment, epochs that end
+either way.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Participants whose turns are logged, without a driver: a crash between any two steps loses and repeats nothing.
 
-Machine, hosts, writer and replay are the real ones; log, network and time are lists in the test's hands. What is durable at a
-crash is what the schedule had synced; frames may be lost, repeated and overtaken at any time.
+Machine, hosts, writer and replay are the real ones; log, network and time are lists in the test's hands. What is
+durable at a crash is what the schedule had synced; frames may be lost, repeated and overtaken at any time.
 """
 
 from __future__ import annotations

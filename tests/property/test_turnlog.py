@@ -1,4 +1,6 @@
-"""The log of turns, replayed over the first state or over a later epoch, gives the last state, whatever the turns do."""
+"""The log of turns, replayed over the first state or over a later epoch, gives the last state, whatever the
+turns do.
+"""
 
 from hypothesis import given, settings
 from hypothesis import strategies as st

@@ -1,4 +1,7 @@
-"""Turns are undone and repeated in any order. The world outside sees exactly the effects that the last history asks for."""
+"""Turns are undone and repeated in any order.
+
+The world outside sees exactly the effects that the last history asks for.
+"""
 
 from __future__ import annotations
 
@@ -128,11 +131,23 @@ class Agent:
                 self.ledger.place(token, found.entry.placed(at), self.fence)
         self.came_to = [token]
         entry = Entry(
-            token=token, kind=Kind.STEP, agent=AGENT, message_id=part.message_id, name="act", ordinal=0, intent=intent,
-            shown=part.what, payload=b"", participant="p1", incarnation=self.incarnation, session=self.session,
-            claim_id=bytes([len(self.done), self.session]), claimed_at=len(self.ledger.entries), after=self.epoch,
+            token=token,
+            kind=Kind.STEP,
+            agent=AGENT,
+            message_id=part.message_id,
+            name="act",
+            ordinal=0,
+            intent=intent,
+            shown=part.what,
+            payload=b"",
+            participant="p1",
+            incarnation=self.incarnation,
+            session=self.session,
+            claim_id=bytes([len(self.done), self.session]),
+            claimed_at=len(self.ledger.entries),
+            after=self.epoch,
             places=() if token == place else (at,),
-        )  # fmt: skip
+        )
         if unclear:
             event("unclear")
             # Somebody looks whether it is one of those that nobody has found yet.
@@ -162,7 +177,9 @@ class Agent:
 
 
 class Life(NamedTuple):
-    """One history: so many parts in this order, with cuts, then a turn that dies, and a rollback; or it goes on from a log."""
+    """One history: so many parts in this order, with cuts, then a turn that dies, and a rollback; or it goes on from a
+    log.
+    """
 
     order: Sequence[int]
     handled: int

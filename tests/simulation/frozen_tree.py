@@ -9,7 +9,9 @@ ROOT = Path(__file__).parents[2]
 
 
 def copy_of_packages(folder: Path) -> Path:
-    """Put them into a folder, which then goes into PYTHONPATH. Their bytecode goes along: to compile them takes seconds."""
+    """Put them into a folder, which then goes into PYTHONPATH. Their bytecode goes along: to compile them takes
+    seconds.
+    """
     for package in PACKAGES:
         shutil.copytree(ROOT / package, folder / package)
     return folder

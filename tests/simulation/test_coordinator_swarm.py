@@ -78,7 +78,9 @@ def name_an_epoch(world: World, random: Random, asked: Asked) -> None:
 
 
 def check_names(world: World, asked: Asked) -> None:
-    """Names are what their answers have said, in order; where an answer is missing, they are at least of committed epochs."""
+    """Names are what their answers have said, in order; where an answer is missing, they are at least of committed
+    epochs.
+    """
     savepoints = world.ledger.state.savepoints
     assert all(world.state_of(record.epoch) == "committed" for record in savepoints.values())
     for name in "xyz":

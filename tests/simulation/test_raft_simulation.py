@@ -1,4 +1,5 @@
-"""The Raft library in a deterministic world. By itself it loses acknowledged commands; with our guards around it, it does not.
+"""The Raft library in a deterministic world. By itself it loses acknowledged commands; with our guards around it, it
+does not.
 
 A violation prints the command that runs its schedule again. ``python -m simulations.raft sweep`` runs many more seeds.
 """
@@ -106,7 +107,8 @@ def test_a_pre_vote_that_overlooks_a_living_leader_lets_it_be_unseated(monkeypat
 
 def test_a_schedule_is_the_same_in_every_process():
     program = (
-        "from simulations.components.raft.kinds import KINDS; from simulations.components.raft.world import run_schedule;"
+        "from simulations.components.raft.kinds import KINDS; from simulations.components.raft.world import "
+        "run_schedule;"
         "print(run_schedule(5, KINDS['storage']))"
     )
     shown = {

@@ -1,4 +1,6 @@
-"""``cleancut simulate`` as it is typed: exit codes, files that are wrong, old, strange or not there, and numbers that are too big."""
+"""``cleancut simulate`` as it is typed: exit codes, files that are wrong, old, strange or not there, and numbers that
+are too big.
+"""
 
 import json
 from pathlib import Path
@@ -59,7 +61,8 @@ def file(tmp_path):
     return path
 
 
-# --- exit codes -----------------------------------------------------------------------------------------------------------
+# --- exit codes
+# -----------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(("kind", "code"), [("", 0), ("liveness", 1), ("safety", 4), ("crash", 70)])
@@ -112,7 +115,8 @@ def test_a_bug_of_the_simulator_itself_is_no_finding(cli, monkeypatch):
     assert "a bug in the simulator: ZeroDivisionError: a bug" in err
 
 
-# --- files ----------------------------------------------------------------------------------------------------------------
+# --- files
+# ----------------------------------------------------------------------------------------------------------------
 
 
 def test_what_was_saved_is_the_same_run_and_knows_its_build_and_its_events(cli, tmp_path):
@@ -241,7 +245,8 @@ def test_a_place_that_cannot_be_written_is_wrong_usage(cli, tmp_path, option):
     assert "No such file or directory" in err
 
 
-# --- shrinking ------------------------------------------------------------------------------------------------------------
+# --- shrinking
+# ------------------------------------------------------------------------------------------------------------
 
 
 def test_a_run_that_does_not_fail_cannot_be_made_smaller(cli, file):
@@ -308,7 +313,9 @@ def test_a_file_of_a_script_says_how_to_run_it(cli, tmp_path):
 
 @pytest.mark.parametrize("arguments", [(), ("--runtimes",), ("--mutant", "two-hosts"), ("--mutant", "not-claimed")])
 def test_a_seed_is_the_world_that_a_sweep_has_for_it(cli, ends_with, tmp_path, arguments):
-    """Recovering or not, with logs of turns, with agents elsewhere: else the command at a sweep's end would find nothing."""
+    """Recovering or not, with logs of turns, with agents elsewhere: else the command at a sweep's end would find
+    nothing.
+    """
     ends_with("")
     mutant = arguments[1] if len(arguments) == 2 else ""
     for seed in range(20):

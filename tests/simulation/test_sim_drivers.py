@@ -126,9 +126,14 @@ async def test_a_participant_whose_store_hangs_at_the_start_says_so(monkeypatch)
     monkeypatch.setattr(parts_module, "STORE_SECONDS_MAX", 0.05)
     go_on = threading.Event()
     participant = Participant(
-        Idle("a"), id="p1", cluster="shop", transport="memory", store=HangingStore(go_on), secret=bytes(range(32)),
+        Idle("a"),
+        id="p1",
+        cluster="shop",
+        transport="memory",
+        store=HangingStore(go_on),
+        secret=bytes(range(32)),
         coordinators=["127.0.0.1:1"],
-    )  # fmt: skip
+    )
     try:
         with pytest.raises(StoreError, match="did not answer within"):
             async with asyncio.timeout(10), participant:

@@ -1,4 +1,6 @@
-"""Simulated clusters in which an operator moves, renames and gives up agents, decides about effects, and forks epochs."""
+"""Simulated clusters in which an operator moves, renames and gives up agents, decides about effects, and
+forks epochs.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""`cleancut simulate explain`: the picture shows what the run did, says what it leaves out, and holds whatever names there are."""
+"""`cleancut simulate explain`: the picture shows what the run did, says what it leaves out, and holds whatever names
+there are.
+"""
 
 from itertools import pairwise
 from pathlib import Path

@@ -27,7 +27,9 @@ IN_CI = {
     *(name for name, mutant in MUTANTS.items() if getattr(mutant.patch, "__module__", "").endswith(OF_THE_EDGES)),
     *(name for name, mutant in MUTANTS.items() if mutant.workload in {"mixed", "mixed-unchanged"}),
 }
-"""One bug for each oracle, and all bugs of the transports, the log's reader, the operator's refusals, the API and the mixed world."""
+"""One bug for each oracle, and all bugs of the transports, the log's reader, the operator's refusals, the API and the
+mixed world.
+"""
 
 
 @pytest.mark.thorough(but=sorted(IN_CI))

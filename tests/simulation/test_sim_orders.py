@@ -1,4 +1,6 @@
-"""Steps, questions, outputs and outside input in worlds that recover: nothing happens twice, nothing acknowledged is lost."""
+"""Steps, questions, outputs and outside input in worlds that recover: nothing happens twice, nothing acknowledged is
+lost.
+"""
 
 from __future__ import annotations
 
@@ -66,7 +68,9 @@ def test_who_dies_at_this_point_of_a_step_an_output_or_an_input_does_nothing_twi
 @pytest.mark.thorough(but=["True"])
 @pytest.mark.parametrize("turns", [False, True])
 def test_who_is_away_while_all_go_back_to_an_epoch_without_it_loses_no_input(turns):
-    """It comes after the first epoch, takes input, and is away when all go back there; who has a log of turns is not waited for when an operator says so."""
+    """It comes after the first epoch, takes input, and is away when all go back there; who has a log of turns is not
+    waited for when an operator says so.
+    """
     away = [Fault(kind="crash", at_ns=350 * MS, for_ns=4200 * MS, who="p3")]
     away.append(Fault(kind="crash", at_ns=7 * SECOND, for_ns=2500 * MS, who="p3"))
     for seed in (1, 8):
@@ -144,7 +148,9 @@ def test_a_machine_that_stops_keeps_what_was_synced():
 
 
 def test_a_machine_that_stops_takes_the_frozen_process_on_it_too():
-    """It would write on behind what the power took, and what it had been told is durable would be gone: charged twice."""
+    """It would write on behind what the power took, and what it had been told is durable would be gone:
+    charged twice.
+    """
     cluster = SimulatedCluster(Options(seed=1, nodes=2, recovery=True), Trace())
     frozen = {}
     for name in cluster.participants:

@@ -1,4 +1,6 @@
-"""The oracle for refusals (I56) has the list that the manual has, and an operator meets the races that the leader waits out."""
+"""The oracle for refusals (I56) has the list that the manual has, and an operator meets the races that the leader waits
+out.
+"""
 
 import re
 from pathlib import Path

@@ -26,7 +26,10 @@ def test_nothing_breaks_under_the_faults_of_a_seed(seed):
 
 def test_the_same_seed_is_the_same_run_in_two_processes_with_other_hash_seeds():
     """Digest over every event, message and frame."""
-    code = "from simulations.run import run; from simulations.faults.swarm import draw_run; print(*(run(draw_run(s)).digest for s in (2, 3, 9, 13)))"
+    code = (
+        "from simulations.run import run; from simulations.faults.swarm import draw_run; "
+        "print(*(run(draw_run(s)).digest for s in (2, 3, 9, 13)))"
+    )
     found = run_under_two_hash_seeds(code)
     assert found[0].stdout == found[1].stdout
     assert len(set(found[0].stdout.split())) == 4

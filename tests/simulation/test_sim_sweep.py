@@ -20,7 +20,8 @@ from simulations.sweeps.seeds import AMONG_ALL, LOST, Totals, drawn, run_seed, w
 pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 
 
-# --- in the processes -----------------------------------------------------------------------------------------------------
+# --- in the processes
+# -----------------------------------------------------------------------------------------------------
 
 
 def quick(seed, mutant):
@@ -103,7 +104,8 @@ def test_two_processes_do_what_one_does():
     assert int(one.digest, 16)
 
 
-# --- sums -----------------------------------------------------------------------------------------------------------------
+# --- sums
+# -----------------------------------------------------------------------------------------------------------------
 
 
 def test_in_which_order_outcomes_come_makes_no_difference():
@@ -131,7 +133,8 @@ def test_of_many_failures_those_of_the_smallest_seeds_are_kept():
     assert totals.failures_count == 100
 
 
-# --- the command ----------------------------------------------------------------------------------------------------------
+# --- the command
+# ----------------------------------------------------------------------------------------------------------
 
 
 class Sweep:

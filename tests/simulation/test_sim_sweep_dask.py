@@ -1,4 +1,5 @@
-"""``sweep --dask`` with a real scheduler and workers on loopback: the same numbers as without, and workers that are refused.
+"""``sweep --dask`` with a real scheduler and workers on loopback: the same numbers as without, and workers that are
+refused.
 
 Everything runs from a copy of the packages, because workers with other code than the sweep are refused.
 """
@@ -162,7 +163,10 @@ def asking(tree, address, *arguments):
 
 def busy(address):
     """Workers that run a seed at this moment, as the scheduler says."""
-    code = f"import distributed; c = distributed.Client({address!r}, timeout=20); print(sum(map(bool, c.processing().values())))"
+    code = (
+        f"import distributed; c = distributed.Client({address!r}, timeout=20); print(sum(map(bool, "
+        "c.processing().values())))"
+    )
     ran = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
     return int(ran.stdout or 0)
 

@@ -1,4 +1,6 @@
-"""Simulated participants that log their turns: a crashed one continues alone, and nothing that others have seen is undone."""
+"""Simulated participants that log their turns: a crashed one continues alone, and nothing that others have seen is
+undone.
+"""
 
 from __future__ import annotations
 

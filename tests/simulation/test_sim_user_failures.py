@@ -241,7 +241,8 @@ def test_a_test_that_has_changed_or_gone_is_said_by_name(failed, tmp_path):
         place.write_text(TESTS)
 
 
-# --- in this process ------------------------------------------------------------------------------------------------------
+# --- in this process
+# ------------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True)
@@ -397,7 +398,8 @@ def test_a_variable_that_makes_no_sense_is_named(monkeypatch, name, text):
         simulate(counters, invariant=lambda cut: False, faults=[], seeds=[1])
 
 
-# --- points ---------------------------------------------------------------------------------------------------------------
+# --- points
+# ---------------------------------------------------------------------------------------------------------------
 
 
 def test_a_crash_at_each_named_point_is_tried_and_reported():

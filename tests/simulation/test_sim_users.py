@@ -58,12 +58,15 @@ def run_one(work, **options):
     return simulate(lambda: [Starter("main", work)], start=[("starter/main", Go())], **options)
 
 
-# --- whole clusters -------------------------------------------------------------------------------------------------------
+# --- whole clusters
+# -------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.thorough
 def test_agents_that_await_keep_their_invariant_under_the_faults_of_each_seed():
-    """Sleeps, timeouts, inner tasks, queues and retries; cuts come in the middle of turns and record the state before."""
+    """Sleeps, timeouts, inner tasks, queues and retries; cuts come in the middle of turns and record the
+    state before.
+    """
     running = []
 
     def look(cut):
@@ -137,7 +140,8 @@ def test_the_example_passes():
     assert "`test_bank_under_failure.py`" in (ROOT / "examples" / "README.md").read_text()
 
 
-# --- failures -------------------------------------------------------------------------------------------------------------
+# --- failures
+# -------------------------------------------------------------------------------------------------------------
 
 BUG = '''
 import asyncio
@@ -309,7 +313,8 @@ def test_agents_must_be_the_same_each_time():
         simulate(lambda: [Starter("a", None), Starter("a", None)], seeds=[1])
 
 
-# --- the real world -------------------------------------------------------------------------------------------------------
+# --- the real world
+# -------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -346,7 +351,8 @@ def test_a_thread_that_calls_the_loop_ends_the_run_with_a_clear_error():
         run_one(work)
 
 
-# --- the event loop -------------------------------------------------------------------------------------------------------
+# --- the event loop
+# -------------------------------------------------------------------------------------------------------
 
 
 class LoopWorld:

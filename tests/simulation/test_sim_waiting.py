@@ -68,8 +68,8 @@ def test_a_handler_that_waits_for_an_event_that_nobody_sets_is_named_with_the_li
 
     said = said_of(asks, patience=60)
     assert (
-        "the rule that every turn ends is broken (liveness): waiting for ever, 60 s after the last fault: waiter/w: Waiter.on_go, on a Go since "
-        in said
+        "the rule that every turn ends is broken (liveness): waiting for ever, 60 s after the last fault: "
+        "waiter/w: Waiter.on_go, on a Go since " in said
     )
     assert re.search(r"test_sim_waiting\.py:\d+ in on_go: await self\._work\(self, ctx\)\n", said)
     assert "in asks: await the_answer()" in said

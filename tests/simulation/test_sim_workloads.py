@@ -1,4 +1,6 @@
-"""Workloads in whole clusters: nothing breaks, rare states are reached, and planted bugs of the product are seen by their own oracles."""
+"""Workloads in whole clusters: nothing breaks, rare states are reached, and planted bugs of the product are seen by
+their own oracles.
+"""
 
 from dataclasses import dataclass
 
@@ -71,7 +73,8 @@ def test_the_same_seed_of_a_conversation_is_the_same_run():
     assert run(what).digest == run(what).digest
 
 
-# --- users' agents --------------------------------------------------------------------------------------------------------
+# --- users' agents
+# --------------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True)
@@ -122,7 +125,8 @@ def test_a_topology_is_drawn_for_each_seed_if_asked_for_and_one_that_is_not_ther
         simulate(peers, topology="circle")
 
 
-# --- planted bugs ---------------------------------------------------------------------------------------------------------
+# --- planted bugs
+# ---------------------------------------------------------------------------------------------------------
 
 
 @pytest.fixture

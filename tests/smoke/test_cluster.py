@@ -1,4 +1,6 @@
-"""One cluster of real processes: three coordinators, three participants, sockets, TLS, a store on disk, and two kills."""
+"""One cluster of real processes: three coordinators, three participants, sockets, TLS, a store on disk, and
+two kills.
+"""
 
 import pytest
 
@@ -8,7 +10,8 @@ from tests.waiting import until
 
 @pytest.mark.timeout(240)
 async def test_a_cluster_loses_a_participant_and_its_leader_but_no_money(tmp_path):
-    # With this much patience a crowded machine aborts no epoch and fences nobody. A kill is noticed at once all the same.
+    # With this much patience a crowded machine aborts no epoch and fences nobody. A kill is noticed at once all the
+    # same.
     policy = {"recovery": "auto", "deadline_ms": 60_000}
     patient = {"CLEANCUT_LEASE_MS": "30000", "CLEANCUT_TIMING": "slow"}
     async with real_cluster(tmp_path, coordinators=3, policy=policy, variables=patient, busy=True) as cluster:

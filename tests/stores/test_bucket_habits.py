@@ -1,4 +1,6 @@
-"""What buckets and their users really do: empty variables, profiles, renewed keys, foreign names, archives, earlier versions."""
+"""What buckets and their users really do: empty variables, profiles, renewed keys, foreign names, archives, earlier
+versions.
+"""
 
 import json
 import os
@@ -68,7 +70,8 @@ def test_credentials_that_are_not_read_are_named_with_the_way_out(tmp_path):
     config, google = tmp_path / "config", tmp_path / "google.json"
     config.write_text(
         "[profile sso]\nsso_session = work\n[profile role]\nrole_arn = r\n"
-        "[default]\naws_access_key_id = a\naws_secret_access_key = b\nendpoint_url = http://127.0.0.1:1\ns3 =\n  x = y\n"
+        "[default]\naws_access_key_id = a\naws_secret_access_key = b\nendpoint_url = http://127.0.0.1:1\ns3 =\n "
+        " x = y\n"
     )
     env = {"AWS_CONFIG_FILE": str(config)}
     assert find_credentials("s3", env) == {
@@ -104,7 +107,10 @@ def test_an_archived_object_is_no_matter_of_credentials(url, proxy):
 
 @pytest.mark.parametrize("name", ["/note", "a/./b", "a/../b", "bell&#x7;"])
 def test_an_object_with_a_name_that_obstore_cannot_read_is_passed_over(url, proxy, name):
-    """SeaweedFS tidies such names, so the proxy adds one to each page. The server still checks signatures, and makes the pages."""
+    """SeaweedFS tidies such names, so the proxy adds one to each page.
+
+    The server still checks signatures, and makes the pages.
+    """
     store = open_store(url, "shop")
     store.put("epochs/1", b"one")
     store.put("packs/ab/c", b"")
@@ -113,7 +119,8 @@ def test_an_object_with_a_name_that_obstore_cannot_read_is_passed_over(url, prox
     def with_a_stranger(method, path, body, headers):
         status, _, page = real(method, path, body, headers)
         prefix = re.search(rb"<Prefix>([^<]*)<", page)[1].decode()
-        row = f"<Contents><Key>{prefix}{name}</Key><Size>1</Size><LastModified>2026-01-01T00:00:00Z</LastModified></Contents>"
+        modified = "<LastModified>2026-01-01T00:00:00Z</LastModified>"
+        row = f"<Contents><Key>{prefix}{name}</Key><Size>1</Size>{modified}</Contents>"
         return status, [], page.replace(b"</ListBucketResult>", f"{row}</ListBucketResult>".encode())
 
     proxy.ask = lambda method, path, *rest: (with_a_stranger if "list-type" in path else real)(method, path, *rest)

@@ -1,4 +1,6 @@
-"""The kernel fails the store of real processes: agents work on, the cause is named, and epochs commit again by themselves."""
+"""The kernel fails the store of real processes: agents work on, the cause is named, and epochs commit again by
+themselves.
+"""
 
 import os
 import subprocess

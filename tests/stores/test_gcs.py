@@ -1,4 +1,6 @@
-"""The bucket store through obstore's client for Google, against a small model of the XML API. Google has no server to install."""
+"""The bucket store through obstore's client for Google, against a small model of the XML API. Google has no server to
+install.
+"""
 
 import json
 import threading

@@ -63,7 +63,10 @@ def test_a_profile_of_aws_is_read_and_variables_come_first(tmp_path):
 
 
 def test_a_folder_needs_no_obstore_and_a_bucket_names_the_extra(tmp_path):
-    program = f"import sys; sys.modules['obstore'] = None\nfrom protocol import open_store\nopen_store({str(tmp_path)!r}, 'a'); open_store('s3://b', 'a')"
+    program = (
+        f"import sys; sys.modules['obstore'] = None\nfrom protocol import open_store\nopen_store({str(tmp_path)!r}, "
+        "'a'); open_store('s3://b', 'a')"
+    )
     ended = subprocess.run(
         [sys.executable, "-c", program], env=variables(*free_ports(1)), capture_output=True, text=True, check=False
     )

@@ -167,7 +167,9 @@ async def test_turns_do_not_pile_up_in_memory(disk, caplog):
 @pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EIO])
 async def test_what_a_failed_fsync_has_dropped_is_written_to_a_new_file(tmp_path, monkeypatch, code):
-    """I18. The first fdatasync in the log and in the journal fails, and so does the first fsync of its folder after that."""
+    """I18. The first fdatasync in the log and in the journal fails, and so does the first fsync of its folder after
+    that.
+    """
     sizes, failed, folders = {}, set(), set()
 
     def sync(descriptor, *, appended=False):

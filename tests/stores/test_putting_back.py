@@ -1,4 +1,7 @@
-"""A process is killed at each system call of putting a tree back. Nothing is lost, and the next call finishes the work."""
+"""A process is killed at each system call of putting a tree back.
+
+Nothing is lost, and the next call finishes the work.
+"""
 
 import itertools
 import os

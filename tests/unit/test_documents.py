@@ -29,8 +29,11 @@ def tracked(ending: str) -> list[str]:
     """Files of the repository, those that are not committed yet included."""
     listed = subprocess.run(
         ["git", "ls-files", "--cached", "--others", "--exclude-standard", f"*{ending}"],
-        cwd=ROOT, capture_output=True, text=True, check=True,
-    )  # fmt: skip
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        check=True,
+    )
     return sorted(name for name in listed.stdout.splitlines() if (ROOT / name).is_file())
 
 

@@ -77,7 +77,9 @@ def names_at_run_time(package: str) -> dict[str, str]:
 
 @pytest.mark.parametrize("package", PACKAGES)
 def test_public_names_are_those_of_the_list(package: str) -> None:
-    """A name that appears, goes or is renamed is a change for users: it is also made in public_names.txt, and in the changelog."""
+    """A name that appears, goes or is renamed is a change for users: it is also made in public_names.txt, and in the
+    changelog.
+    """
     exported = importlib.import_module(package).__all__
     assert len(exported) == len(set(exported)), f"{package}.__all__ names something twice"
     missing = sorted(set(listed(package)) - set(exported))

@@ -1,4 +1,6 @@
-"""What the import contracts do not see: imports for types, circles within a folder, and modules that are loaded by name."""
+"""What the import contracts do not see: imports for types, circles within a folder, and modules that are loaded by
+name.
+"""
 
 import re
 import tomllib

@@ -1,4 +1,6 @@
-"""The table in tests/README.md that says which test covers what names tests that exist, and CI runs some for each promise."""
+"""The table in tests/README.md that says which test covers what names tests that exist, and CI runs some for each
+promise.
+"""
 
 import ast
 import re
@@ -26,7 +28,10 @@ def test_ci_runs_a_test_of_each_row() -> None:
 
 
 def test_ci_runs_a_test_of_each_file() -> None:
-    """The invariants name files, so none of them loses its tests. Only a function may be marked, or this would not see it."""
+    """The invariants name files, so none of them loses its tests.
+
+    Only a function may be marked, or this would not see it.
+    """
     texts = {file: file.read_text(encoding="utf-8") for file in TESTS.rglob("test_*.py") if file != Path(__file__)}
     marked = [file for file, text in texts.items() if "mark.thorough" in text]
     assert marked

@@ -1,7 +1,8 @@
 """A15: a conversation with tool calls stays valid, wherever its process dies between a call and its result.
 
-The state is a list of messages as model providers take it. The provider here is as strict as they are: a request in which a call
-has no result, or two, or a result belongs to no call, is refused. It makes new ids for calls each time it is asked.
+The state is a list of messages as model providers take it. The provider here is as strict as they are: a request in
+which a call has no result, or two, or a result belongs to no call, is refused. It makes new ids for calls each time it
+is asked.
 """
 
 from __future__ import annotations

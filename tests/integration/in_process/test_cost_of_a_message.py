@@ -38,7 +38,10 @@ def calls():
 
 
 def shortest_round(names, name):
-    """The calls from one of this function to its next. Longer rounds have other work, too, such as the end of a slice."""
+    """The calls from one of this function to its next.
+
+    Longer rounds have other work, too, such as the end of a slice.
+    """
     places = [place for place, each in enumerate(names) if each == name]
     return min((names[start:end] for start, end in itertools.pairwise(places)), key=len)
 

@@ -1,4 +1,7 @@
-"""Many sleeping agents have their records in files. What that saves is counted, and all that knows sleepers finds them there."""
+"""Many sleeping agents have their records in files.
+
+What that saves is counted, and all that knows sleepers finds them there.
+"""
 
 import gc
 import sys

@@ -437,7 +437,8 @@ async def test_steps_and_calls_that_raise_time_out_lose_or_are_retried_are_liste
             f"import asyncio; from tests.integration.in_process.test_history import *\n"
             "async def main():\n"
             "    Unlucky.dies = True\n"
-            f"    async with Participant(hosts=[Unlucky, Mute, Desk], folder={str(folder)!r}, durability={durability!r}) as team:\n"
+            f"    async with Participant(hosts=[Unlucky, Mute, Desk], folder={str(folder)!r}, "
+            f"durability={durability!r}) as team:\n"
             "        await team.call('unlucky/a', Note('go'), token='go')\n"
             "asyncio.run(main())"
         )
@@ -456,7 +457,10 @@ async def test_steps_and_calls_that_raise_time_out_lose_or_are_retried_are_liste
         "inner step refuse('inside') in doubt TIME, ran once: ValueError: no money on inside \\udc80",
         "question 'Wait?' cancelled TIME",
         f"step agent() {undone or 'done TIME'}: null",
-        f"step flaky() {undone or 'done TIME'}, {'had run' if undone else 'ran'} 3 times: null  (before: OSError: [card] is busy)",
+        (
+            f"step flaky() {undone or 'done TIME'}, {'had run' if undone else 'ran'} 3 times: null  (before: "
+            "OSError: [card] is busy)"
+        ),
         f"step last() done TIME{', ran at least once' * killed}: null",
         "step loser() cancelled TIME: the turn has not waited for its end, so it may have happened",
         "step never() in doubt TIME, ran once: TimeoutError: step never took longer than 0.001 s",

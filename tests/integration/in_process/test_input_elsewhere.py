@@ -1,4 +1,5 @@
-"""One participant has acknowledged an input. It is given again, with its token, to the agent's new host, and happens once.
+"""One participant has acknowledged an input. It is given again, with its token, to the agent's new host, and happens
+once.
 
 After the rollback the first participant replays it, and the second may replay it, too. The agent's host knows which
 inputs the agent has had.

@@ -1,4 +1,6 @@
-"""The input log on real files: acknowledged is durable, a token is taken once, a rollback brings back what came after it."""
+"""The input log on real files: acknowledged is durable, a token is taken once, a rollback brings back what came after
+it.
+"""
 
 from __future__ import annotations
 
@@ -482,7 +484,9 @@ async def test_a_savepoint_can_be_gone_back_to_after_any_number_of_epochs_and_in
 
 
 async def test_a_life_that_goes_on_notes_where_its_membership_began_if_the_one_before_had_not(tmp_path):
-    """It died before it could; a rollback to an epoch without it brings back all that came from there on, entered or not."""
+    """It died before it could; a rollback to an epoch without it brings back all that came from there on, entered or
+    not.
+    """
     desk = await joined(tmp_path)
     for number in range(7):
         await desk.add(number)

@@ -1,4 +1,6 @@
-"""Work is split and joined, and the process dies in between: with a half-filled join (A6), or because of a sibling task (A2)."""
+"""Work is split and joined, and the process dies in between: with a half-filled join (A6), or because of a sibling task
+(A2).
+"""
 
 from __future__ import annotations
 
@@ -316,7 +318,9 @@ def epoch_due(epoch: EpochView, clock: ManualClock) -> int:
 
 @pytest.mark.thorough
 async def test_a_brother_that_takes_the_process_down_around_the_end_of_a_charge_charges_once_and_joins_once() -> None:
-    """A2: 101 moments from 50 ms before the end of Pay to 50 ms behind it, and 99 at its very end, between any two turns."""
+    """A2: 101 moments from 50 ms before the end of Pay to 50 ms behind it, and 99 at its very end, between any two
+    turns.
+    """
     moments = [(offset, 1) for offset in range(-50, 51)] + [(0, turns) for turns in range(99)]
     seen = [await killed_around_the_end(*moment) for moment in moments]
     assert len(seen) == 200

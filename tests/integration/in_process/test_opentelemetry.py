@@ -227,7 +227,8 @@ from cleancut import Agent, Participant, handler
 from cleancut.opentelemetry import Tracing
 
 hooks, provider = [Tracing()], TracerProvider()
-provider.add_span_processor(SimpleSpanProcessor(ConsoleSpanExporter(formatter=lambda span: span.to_json(indent=None) + "\\n")))
+console = ConsoleSpanExporter(formatter=lambda span: span.to_json(indent=None) + "\\n")
+provider.add_span_processor(SimpleSpanProcessor(console))
 trace.set_tracer_provider(provider)
 
 @dataclass

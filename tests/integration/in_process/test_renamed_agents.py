@@ -53,7 +53,8 @@ async def test_what_was_in_flight_to_the_old_name_reaches_the_new_one() -> None:
         placement = {first: ["account/a"], second: [], third: ["account/z"]}
         await cluster.restore(epoch, placement=placement, renames={"account/b": "account/z"})
         await cluster.idle()
-        # What was sent to account/b before the cut has arrived, in order; what account/a sends there after it, goes to nobody.
+        # What was sent to account/b before the cut has arrived, in order; what account/a sends there after it, goes to
+        # nobody.
         state = cluster["account/z"]
         held = epoch.state("account/b")
         assert state.balance == held["balance"] + sum(one.amount for one in on_the_way)

@@ -346,7 +346,9 @@ class Grown(Agent, kind="grown"):
 
 
 async def test_changing_what_was_restored_does_not_change_the_epoch_and_it_restores_the_same_again() -> None:
-    """A7: the restored object is a copy of its own; the stored epoch stays what it was, and so does the next restore."""
+    """A7: the restored object is a copy of its own; the stored epoch stays what it was, and so does the
+    next restore.
+    """
     async with Cluster(Grown("a"), messages=[Got]) as cluster:
         for amount in (1, 2, 3):
             await cluster.send("grown/a", Got(amount, amount))

@@ -1,4 +1,6 @@
-"""P11 where asyncio or a thread would choose the order: sets of tasks and coroutines, and equal calls of several lanes."""
+"""P11 where asyncio or a thread would choose the order: sets of tasks and coroutines, and equal calls of
+several lanes.
+"""
 
 import asyncio
 from asyncio import as_completed

@@ -433,7 +433,9 @@ async def test_a_writer_killed_at_any_moment_leaves_whole_outputs_and_its_succes
 
 
 async def test_a_frozen_twin_that_wakes_after_its_successor_began_is_refused(tmp_path):
-    """SIGSTOP between two writes; if it stops inside one, its lock is said to be held, which `raise_fence` waits for."""
+    """SIGSTOP between two writes; if it stops inside one, its lock is said to be held, which `raise_fence`
+    waits for.
+    """
     context = multiprocessing.get_context("spawn")
     path = tmp_path / "out.jsonl"
     started = context.Event()

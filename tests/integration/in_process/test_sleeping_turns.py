@@ -1,4 +1,6 @@
-"""Turns that only wait are put away, and their agents sleep: with both durabilities, and with records in memory and in files."""
+"""Turns that only wait are put away, and their agents sleep: with both durabilities, and with records in memory and in
+files.
+"""
 
 import asyncio
 import json

@@ -537,7 +537,10 @@ async def test_plain_functions_run_in_a_thread_and_partials_and_lambdas_have_nam
 
 @pytest.mark.parametrize("policy", ["refuse", "replay", "ask-replay", "ask-no"])
 async def test_a_turn_that_wants_something_else_at_the_same_place_diverges(policy: str):
-    """A4: the amount differs when the turn runs again. Work stops there, both versions are shown; or as the policy says."""
+    """A4: the amount differs when the turn runs again.
+
+    Work stops there, both versions are shown; or as the policy says.
+    """
     bank = Bank()
     buyer = Buyer("main", bank, diverged=policy.partition("-")[0])
     buyer.cents_seen = [500, 700, 700, 700]

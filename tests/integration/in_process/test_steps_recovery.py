@@ -196,7 +196,9 @@ async def test_after_a_rollback_what_is_no_intent_may_read_otherwise(crash: bool
 
 @pytest.mark.parametrize("wants", [("baker", 700), ("butcher", 500)])
 async def test_after_a_rollback_another_amount_or_payee_diverges_and_work_stops_there(wants: tuple[str, int]):
-    """A4: `StepDiverged` with both versions, through further crashes, until somebody decides; the bank sees one call."""
+    """A4: `StepDiverged` with both versions, through further crashes, until somebody decides; the bank sees
+    one call.
+    """
     Payer.wants, Payer.references = ("baker", 500), []
     async with Cluster(Payer("main")) as cluster:
         epoch = await cluster.epoch()
@@ -242,7 +244,10 @@ async def hung(hang: str) -> tuple[Cluster, Any]:
 @pytest.mark.parametrize("hang", HANGS)
 @pytest.mark.parametrize("how", ["token", "resolve", "nothing"])
 async def test_killed_in_the_middle_of_a_call(hang: str, how: str):
-    """A3: after the claim, and after the charge. With key support: exactly one. Without: in doubt, never two, never silent."""
+    """A3: after the claim, and after the charge.
+
+    With key support: exactly one. Without: in doubt, never two, never silent.
+    """
     if how == "token":
         Shop.how, Shop.charge = {"idempotent": True}, staticmethod(Bank.charge_once)
     elif how == "resolve":
@@ -587,7 +592,10 @@ def ledgers_of_their_own(folder: Path, **settings: Any) -> Cluster:
 
 
 async def gone_elsewhere(cluster: Cluster, folder: Path, why: str) -> tuple[str, Placement | None, EpochView | None]:
-    """An order is charged. Then the agent is restored at a host whose ledger does not know the charge, and the step waits."""
+    """An order is charged.
+
+    Then the agent is restored at a host whose ledger does not know the charge, and the step waits.
+    """
     epoch = None if "start" in why else await cluster.epoch()
     await cluster.advance(61)
     assert receipts(cluster) == {"o1": "receipt 1 for o1"}
@@ -605,7 +613,10 @@ async def gone_elsewhere(cluster: Cluster, folder: Path, why: str) -> tuple[str,
 async def test_what_was_done_where_the_ledger_here_does_not_reach_is_found_out_or_in_doubt(
     tmp_path: Path, how: str, why: str
 ):
-    """Each participant has its own ledger. An agent comes back elsewhere, or a disk is lost: no step is silently done twice."""
+    """Each participant has its own ledger.
+
+    An agent comes back elsewhere, or a disk is lost: no step is silently done twice.
+    """
     if how == "token":
         Shop.how, Shop.charge = {"idempotent": True}, staticmethod(Bank.charge_once)
     elif how == "resolve":
@@ -670,7 +681,9 @@ AGAIN.remove(("moved at the start", 0, True))
 async def test_doubt_about_what_was_done_elsewhere_outlives_the_process_that_took_the_agent_over(
     tmp_path: Path, why: str, epochs: int, crash: bool
 ):
-    """The work still waits when that one goes back, or starts anew: from epochs of its own, or from the same as before."""
+    """The work still waits when that one goes back, or starts anew: from epochs of its own, or from the same
+    as before.
+    """
     async with ledgers_of_their_own(tmp_path) as cluster:
         host, placement, epoch = await gone_elsewhere(cluster, tmp_path, why)
         for _ in range(max(1, epochs)):
@@ -718,7 +731,9 @@ async def test_doubt_goes_with_an_agent_to_its_next_hosts(tmp_path: Path, why: s
 async def test_agent_that_comes_back_to_an_epoch_from_before_it_was_elsewhere_has_left_doubt_there(
     tmp_path: Path, epoch: str, durability: str
 ):
-    """Nothing that its host has on the disk or in the store tells of it: the other one committed no epoch, or one that is passed over."""
+    """Nothing that its host has on the disk or in the store tells of it: the other one committed no epoch, or one that
+    is passed over.
+    """
     async with ledgers_of_their_own(tmp_path, durability=durability) as cluster:
         first = None if "start" in epoch else await cluster.epoch()
         await cluster.restore(first, placement=ELSEWHERE)

@@ -1,4 +1,7 @@
-"""Steps whose position depends on the order of messages. After a rollback the order is another one, and nothing is done twice."""
+"""Steps whose position depends on the order of messages.
+
+After a rollback the order is another one, and nothing is done twice.
+"""
 
 from __future__ import annotations
 
@@ -184,7 +187,9 @@ async def test_in_whatever_order_parts_come_again_nothing_is_done_twice(
 
 
 async def test_an_equal_order_that_comes_after_the_rollback_is_another_one() -> None:
-    """Two equal charges for two equal orders: the new one comes first, and does not get the receipt of the undone one."""
+    """Two equal charges for two equal orders: the new one comes first, and does not get the receipt of the
+    undone one.
+    """
     async with Cluster(*senders(), Equal("main")) as cluster:
         epoch = await cluster.epoch()
         await cluster.advance(70)
@@ -340,7 +345,10 @@ async def test_a_step_whose_task_begins_as_the_rollback_comes_counts_as_undone(l
 
 
 async def test_a_step_that_is_claimed_again_stays_with_the_turn_that_has_taken_it_over():
-    """It outlives the rollback in a pause between two attempts. Meanwhile an operator elsewhere says that it did not happen."""
+    """It outlives the rollback in a pause between two attempts.
+
+    Meanwhile an operator elsewhere says that it did not happen.
+    """
     Broken.how = {"resolve": World.find, "retry": Retry(attempts=2, backoff=Backoff(first=600, maximum=600))}
     cluster = Cluster(*senders(), Broken("main"))
     ledger = cluster.effects = MemoryEffects()

@@ -82,7 +82,9 @@ def think() -> str:
 
 
 def release(ctx, strands=1):
-    """A step that lasts until so many other strands have had their answer, and each has ended or is held in its call."""
+    """A step that lasts until so many other strands have had their answer, and each has ended or is held in
+    its call.
+    """
 
     async def release() -> None:
         World.answers.set()

@@ -36,7 +36,10 @@ class Worker(Agent, kind="worker"):
 
 
 class Disks:
-    """In place of the logs' threads. A sync takes longer than all else, and those that run side by side end together."""
+    """In place of the logs' threads.
+
+    A sync takes longer than all else, and those that run side by side end together.
+    """
 
     rounds = 0
     steps: list[int] = []  # noqa: RUF012

@@ -1,4 +1,6 @@
-"""One real program with a worker, a thread and a cancellation is killed at each of its payments, and gets new code on the way."""
+"""One real program with a worker, a thread and a cancellation is killed at each of its payments, and gets new code on
+the way.
+"""
 
 import subprocess
 import sys

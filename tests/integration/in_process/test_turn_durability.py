@@ -78,7 +78,9 @@ class Purse(Agent, kind="purse"):
 
 
 class Turned(Fleet):
-    """Participants with a log of turns each, a coordinator in memory, and crashes that leave only what is on the disk."""
+    """Participants with a log of turns each, a coordinator in memory, and crashes that leave only what is on
+    the disk.
+    """
 
     def __init__(self, folder: Path, names: tuple[str, ...]) -> None:
         super().__init__("memory", folder)

@@ -40,7 +40,9 @@ def out(world: Turned, agent: str) -> int:
 
 
 async def works_meanwhile(world: Turned, name: str) -> None:
-    """Turns of a participant whose disk works come all the way to the sink: whatever would leave elsewhere has had its time."""
+    """Turns of a participant whose disk works come all the way to the sink: whatever would leave elsewhere has had its
+    time.
+    """
     for number in (101, 102, 103):
         before = out(world, name)
         await pay(world, name, 1, hops=0, first=number)

@@ -279,7 +279,9 @@ def size_of(folder: Path) -> int:
 
 
 async def test_process_that_found_no_log_does_not_register_once_a_twin_has_begun_one(tmp_path: Path) -> None:
-    """As a new life it would go back to an epoch, and the log, whose end others have seen, would be taken for nothing."""
+    """As a new life it would go back to an epoch, and the log, whose end others have seen, would be taken
+    for nothing.
+    """
     async with World(tmp_path) as world:
         await world.start("b")
 
@@ -305,7 +307,9 @@ async def test_process_that_found_no_log_does_not_register_once_a_twin_has_begun
 async def test_agents_that_began_do_not_begin_again_when_their_log_is_replayed(
     tmp_path: Path, restored: bool, epoch: bool
 ) -> None:
-    """Their first messages are named after what the coordinators said: where they joined, and where a rollback had them begin."""
+    """Their first messages are named after what the coordinators said: where they joined, and where a rollback had them
+    begin.
+    """
     async with World(tmp_path) as world:
         world.coordinator.fresh, world.coordinator.fresh_of = 7, 9 * epoch
         await world.start("b")
@@ -350,7 +354,9 @@ async def test_who_goes_on_from_its_log_does_so_under_the_first_name_under_which
 async def test_input_of_a_member_that_died_before_it_had_noted_its_membership_is_not_lost(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, epoch: bool
 ) -> None:
-    """It goes on from its log of turns; a rollback to before it was a member brings back what it has acknowledged since, and no more."""
+    """It goes on from its log of turns; a rollback to before it was a member brings back what it has acknowledged
+    since, and no more.
+    """
     async with World(tmp_path) as world:
         await world.start("a", "b")
         await world.add("a", 1, 2, 3)

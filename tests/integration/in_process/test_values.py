@@ -1,4 +1,6 @@
-"""Unions, results without an annotation, defaults that need cloudpickle, and the id of a message, in agents that run."""
+"""Unions, results without an annotation, defaults that need cloudpickle, and the id of a message, in agents
+that run.
+"""
 
 from collections import Counter
 from dataclasses import dataclass

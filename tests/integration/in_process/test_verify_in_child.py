@@ -1,4 +1,7 @@
-"""A large epoch is verified in a child process. The coordinator may still refuse before it sends a report with findings."""
+"""A large epoch is verified in a child process.
+
+The coordinator may still refuse before it sends a report with findings.
+"""
 
 import secrets
 from functools import partial

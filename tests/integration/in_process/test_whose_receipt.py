@@ -1,7 +1,7 @@
 """No order gets the receipt of another one, even if disks, folders or clusters are lost, copied or made anew.
 
-The bank knows idempotency keys, as real ones do: asked again under the token of a charge, it gives the receipt of that charge, and takes
-no money.
+The bank knows idempotency keys, as real ones do: asked again under the token of a charge, it gives the receipt of that
+charge, and takes no money.
 """
 
 from __future__ import annotations

@@ -26,7 +26,7 @@ from cleancut import (
     migration,
     value,
     workspace,
-)  # fmt: skip
+)
 from cleancut.testing import Cluster, Moment
 from participant.runtime.workspaces.tracker import ChangeTracker
 from participant.runtime.workspaces.working_copy import WorkingCopy

@@ -1,4 +1,6 @@
-"""Who may do what: role by endpoint, foreign hosts and origins, tokens where they must not be, oversized and odd requests."""
+"""Who may do what: role by endpoint, foreign hosts and origins, tokens where they must not be, oversized and odd
+requests.
+"""
 
 from __future__ import annotations
 

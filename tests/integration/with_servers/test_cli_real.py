@@ -69,7 +69,9 @@ def test_one_coordinator_from_keys_to_an_orderly_end(coordinators: CliCluster, t
 
 @pytest.mark.parametrize("coordinators", [3], indirect=True)
 def test_three_coordinators_answer_on_when_the_leader_is_killed(coordinators: CliCluster) -> None:
-    """Reads and writes reach the new leader through whoever answers; the dead one is passed over, an election waited for."""
+    """Reads and writes reach the new leader through whoever answers; the dead one is passed over, an election waited
+    for.
+    """
     for name in ("c1", "c2", "c3"):
         coordinators.start(name)
     leader = coordinators.document("status", "--fresh")["leader"]

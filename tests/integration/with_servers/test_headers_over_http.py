@@ -1,4 +1,6 @@
-"""Headers reach a handler from clients and over HTTP, straight to the host and through a coordinator that does not lead."""
+"""Headers reach a handler from clients and over HTTP, straight to the host and through a coordinator that does not
+lead.
+"""
 
 import asyncio
 

@@ -1,4 +1,7 @@
-"""The ledger's statements at a real server, and at the simulator's rows in memory. Each answer and each row must be equal."""
+"""The ledger's statements at a real server, and at the simulator's rows in memory.
+
+Each answer and each row must be equal.
+"""
 
 import hashlib
 from concurrent.futures import ThreadPoolExecutor
@@ -38,7 +41,10 @@ class Both:
         self.now += 10**6
         ages = [(self.now - at) / 1e9 for at, _ in tables.seats.values()]
         pool.run(
-            "UPDATE cleancut_seats SET seen = now() - interval '1 s' * (%(ages)s::float8[])[array_position(%(ids)s::text[], id)]",
+            (
+                "UPDATE cleancut_seats SET seen = now() - interval '1 s' * "
+                "(%(ages)s::float8[])[array_position(%(ids)s::text[], id)]"
+            ),
             ages=ages,
             ids=list(tables.seats),
         )

@@ -171,8 +171,12 @@ def test_a_participant_that_still_runs_acknowledges_nothing_more_and_numbers_go_
     with closing(folder), closing(home):
         home.drop(PartName.TURNS, 2)
         assert move("--to", log_url, "--local", tmp_path / "p1")[0] | {"to": ""} == {
-            "from": str(tmp_path / "p1"), "to": "", "inputs": 2, "turns": 0, "steps": 0
-        }  # fmt: skip
+            "from": str(tmp_path / "p1"),
+            "to": "",
+            "inputs": 2,
+            "turns": 0,
+            "steps": 0,
+        }
         with pytest.raises(StoreError, match="its log is in postgresql://"):
             home.write({PartName.INPUTS: run(3, 3)}, sync=True)
     new = in_database()

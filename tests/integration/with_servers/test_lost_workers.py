@@ -1,4 +1,7 @@
-"""Workers of one database are killed, frozen and crashed. Nothing that was answered is undone, and no pause ends a process."""
+"""Workers of one database are killed, frozen and crashed.
+
+Nothing that was answered is undone, and no pause ends a process.
+"""
 
 import asyncio
 import signal

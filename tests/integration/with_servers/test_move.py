@@ -1,4 +1,6 @@
-"""``cleancut move`` and ``cleancut store move``: all arrives, wherever they are killed, and only one place can run at any time."""
+"""``cleancut move`` and ``cleancut store move``: all arrives, wherever they are killed, and only one place can run at
+any time.
+"""
 
 import itertools
 import json
@@ -52,7 +54,10 @@ def run(command, *words):
 
 
 def killed_everywhere(command, words, monkeypatch, look):
-    """Kill it after each change that no attempt before has made, in a database or in a file. Returns how often that was."""
+    """Kill it after each change that no attempt before has made, in a database or in a file.
+
+    Returns how often that was.
+    """
     seen, execute = set(), Connection.execute
 
     def changed(what):
@@ -205,7 +210,8 @@ def coordinators(folder, count, cli):  # noqa: F811
     with ExitStack() as stack:
         for file in folder.glob("*.toml"):
             file.write_text(
-                f'lease_ms = 60000\n{file.read_text()}\n[policy]\nkind = "manual"\ndurability = "turn"\nkeep_history_ms = "1d"\n'
+                f'lease_ms = 60000\n{file.read_text()}\n[policy]\nkind = "manual"\ndurability = "turn"\n'
+                'keep_history_ms = "1d"\n'
             )
             command = [sys.executable, "-m", "coordinator.cli", "coordinator", "--config", file]
             stack.callback(stack.enter_context(subprocess.Popen(command, preexec_fn=_die_with_parent)).kill)  # noqa: PLW1509

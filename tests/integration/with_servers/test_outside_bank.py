@@ -45,9 +45,13 @@ async def test_a_charge_is_on_disk_before_it_is_answered(tmp_path):
     """The process is killed right after its answer."""
     ledger = tmp_path / "ledger.jsonl"
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "simulations.processes.demo.outside", str(ledger),
-        stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE,
-    )  # fmt: skip
+        sys.executable,
+        "-m",
+        "simulations.processes.demo.outside",
+        str(ledger),
+        stdin=asyncio.subprocess.PIPE,
+        stdout=asyncio.subprocess.PIPE,
+    )
     url = json.loads(await process.stdout.readline())["url"]
     async with aiohttp.ClientSession(url) as session:
         async with session.post("/charges", json={"token": "t1", "order": "o1", "cents": 250}) as response:

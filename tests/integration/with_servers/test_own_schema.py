@@ -119,7 +119,8 @@ def test_behind_a_pooler_workers_use_the_schema_and_change_no_session(postgres, 
         (worker,) = shop.start()
         assert order(worker, 1, "plain") == "charged"
         site.sql(
-            f"SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = '{site.name}' AND pid <> pg_backend_pid()"
+            f"SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = '{site.name}' AND pid <> "
+            "pg_backend_pid()"
         )
         assert order(worker, 2, "plain") == "charged"
         assert worker.stop() == 0

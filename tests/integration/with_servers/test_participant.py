@@ -477,7 +477,10 @@ def test_what_is_no_agent_or_comes_twice_is_refused_and_may_be_given_again() -> 
 
 
 def test_an_interpreter_without_assertions_is_refused() -> None:
-    code = "from participant import Participant; Participant(id='a', cluster='shop', store='memory:x', secret=bytes(range(32)))"
+    code = (
+        "from participant import Participant; Participant(id='a', cluster='shop', store='memory:x', "
+        "secret=bytes(range(32)))"
+    )
     found = subprocess.run([sys.executable, "-O", "-c", code], capture_output=True, text=True, check=False)
     assert found.returncode == 1
     assert "python -O: assertions are part of a participant's safety" in found.stderr

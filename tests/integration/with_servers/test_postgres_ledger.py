@@ -1,4 +1,6 @@
-"""The effect ledger of participants whose logs are in PostgreSQL: the conformance tests, and what only this one promises."""
+"""The effect ledger of participants whose logs are in PostgreSQL: the conformance tests, and what only this one
+promises.
+"""
 
 import asyncio
 import itertools

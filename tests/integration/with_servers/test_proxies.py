@@ -1,4 +1,6 @@
-"""Coordinators behind nginx and HAProxy, with the settings of docs/reference/services.md; and what a proxy may get wrong."""
+"""Coordinators behind nginx and HAProxy, with the settings of docs/reference/services.md; and what a proxy may get
+wrong.
+"""
 
 import asyncio
 import io
@@ -73,7 +75,10 @@ def shown(language):
 
 @contextmanager
 def proxy(name, folder, port, coordinators, without=None):
-    """The page's settings with this test's addresses and files. The line that begins with `without` becomes a comment."""
+    """The page's settings with this test's addresses and files.
+
+    The line that begins with `without` becomes a comment.
+    """
     text = re.sub(":?7443", f"127.0.0.1:{port}", shown(name).replace("/etc/cleancut", str(folder)))
     text = text.replace(without, "#") if without else text
     for number, each in enumerate(coordinators, 1):

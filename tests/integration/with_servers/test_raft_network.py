@@ -289,7 +289,9 @@ async def test_a_server_that_shows_another_members_certificate_is_not_believed(t
 
 
 async def test_a_peer_that_dropped_packets_for_a_while_is_dialled_again_at_once(tmp_path):
-    """The system itself pauses for 1, 2, 4 ... 64 s: a coordinator would stay out for as long again as it was cut off."""
+    """The system itself pauses for 1, 2, 4 ... 64 s: a coordinator would stay out for as long again as it was
+    cut off.
+    """
     configs = group_configs(tmp_path)
     loop = asyncio.get_running_loop()
     with socket.socket() as listener, socket.socket() as filler:

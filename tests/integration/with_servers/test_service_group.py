@@ -77,7 +77,9 @@ async def test_an_epoch_whose_leader_dies_before_any_report_ends_with_a_reason_o
 @pytest.mark.thorough(but=["epoch-sealed"])
 @pytest.mark.parametrize("step", ["epoch-started", "epoch-reported", "epoch-sealed", "epoch-committed"])
 async def test_a_leader_that_is_killed_right_after_a_step_leaves_one_manifest_or_a_reason(tmp_path, step):
-    """D7: what a follower sees in the log is the signal; participants answer at once, so later steps may be under way."""
+    """D7: what a follower sees in the log is the signal; participants answer at once, so later steps may be
+    under way.
+    """
     async with cluster(tmp_path, 3, deadline_ms=10_000) as running:
         leader = await running.leader()
         follower = next(each for each in running.coordinators if each is not leader)

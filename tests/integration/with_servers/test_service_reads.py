@@ -1,4 +1,6 @@
-"""Reads at a coordinator that has just started, at followers, and in groups without a quorum: who answers, and with what."""
+"""Reads at a coordinator that has just started, at followers, and in groups without a quorum: who answers, and with
+what.
+"""
 
 from __future__ import annotations
 

@@ -111,7 +111,8 @@ async def test_a_folder_that_takes_no_manifest_holds_a_sealed_epoch_up_until_it_
             return "ENOTDIR" in " ".join((await running.get(f"/v1/epochs/{number}/why"))["sentences"])
 
         await until(told, "the trouble is told with its errno")
-        # The deadline is long over; a sealed epoch waits for the store, and nobody can abort it without the store either.
+        # The deadline is long over; a sealed epoch waits for the store, and nobody can abort it without the store
+        # either.
         assert (await running.call("POST", f"/v1/epochs/{number}/abort", {}))[1]["error"]["code"] == "store"
         doctor = await running.get("/v1/doctor")
         assert "store" in {each["name"] for each in doctor["checks"]}

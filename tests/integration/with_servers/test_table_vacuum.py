@@ -1,4 +1,6 @@
-"""A worker's store in a table stays bounded: retention deletes rows, and the server's own vacuum has their room used again."""
+"""A worker's store in a table stays bounded: retention deletes rows, and the server's own vacuum has their room used
+again.
+"""
 
 import asyncio
 import json

@@ -20,11 +20,22 @@ from tests.waiting import until
 
 GUNICORN = ("gunicorn", "--no-control-socket", "--timeout", "120", "--workers", "2", "--bind", "fd://{}")
 SERVERS = {
-    "uvicorn": ("uvicorn", "--workers", "4", "--lifespan", "off", "--no-access-log", "--timeout-worker-healthcheck", "120",
-                "--fd", "{}", "tests.web_apps:asgi"),
+    "uvicorn": (
+        "uvicorn",
+        "--workers",
+        "4",
+        "--lifespan",
+        "off",
+        "--no-access-log",
+        "--timeout-worker-healthcheck",
+        "120",
+        "--fd",
+        "{}",
+        "tests.web_apps:asgi",
+    ),
     "flask": (*GUNICORN, "--preload", "--threads", "4", "tests.web_apps:with_flask()"),
     "django": (*GUNICORN, "tests.web_apps:with_django()"),
-}  # fmt: skip
+}
 
 
 @pytest.mark.thorough(but=["uvicorn"])

@@ -1,4 +1,7 @@
-"""Situations in which the simulator once blamed a product that was right. Seeds seldom reach them, so they are set up here."""
+"""Situations in which the simulator once blamed a product that was right.
+
+Seeds seldom reach them, so they are set up here.
+"""
 
 from contextlib import contextmanager
 

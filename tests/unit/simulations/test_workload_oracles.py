@@ -14,7 +14,8 @@ from simulations.workloads.pipeline import MAGIC, Parcel, Sink, padding_of
 from simulations.world.violations import Violation
 from tests.agents_world import AgentWorld
 
-# --- transcripts ----------------------------------------------------------------------------------------------------------
+# --- transcripts
+# ----------------------------------------------------------------------------------------------------------
 
 TEXTS = ("a", "b", "c", "d")
 
@@ -56,7 +57,8 @@ def test_transcripts_that_do_not_fit_are_a_violation(left, right, said, turns, w
     assert caught.value.invariant == "I5"
 
 
-# --- effects --------------------------------------------------------------------------------------------------------------
+# --- effects
+# --------------------------------------------------------------------------------------------------------------
 
 
 def test_an_effect_that_is_done_twice_at_its_position_is_a_violation():
@@ -91,7 +93,8 @@ def test_what_a_state_counts_and_remembers_is_what_was_done_before_the_cut_but_f
         check_recorded("here", done, {"calls": 1, "receipts": {first.token: 1}}, at=15, running=[])
 
 
-# --- growth and chunks ----------------------------------------------------------------------------------------------------
+# --- growth and chunks
+# ----------------------------------------------------------------------------------------------------
 
 
 def snapshot(*segments):
@@ -147,7 +150,9 @@ def test_a_field_is_written_anew_only_after_half_of_it_was_touched():
 
 
 def test_a_field_that_is_written_anew_may_begin_with_the_same_segments():
-    """Of entries that nobody has touched: what was added since is more than half of them, and is in segments of its own now."""
+    """Of entries that nobody has touched: what was added since is more than half of them, and is in segments of its own
+    now.
+    """
     part, _ = step(None, BASE, written=1000, touched=100)
     for each in (1, 2):
         overlays = tuple((f"new {number}", 300) for number in range(each))
@@ -184,7 +189,8 @@ def test_a_chunk_that_some_epoch_names_and_that_is_gone_or_another_is_a_violatio
         ledger.demand_whole(OneObject(data))
 
 
-# --- arrival and memory ---------------------------------------------------------------------------------------------------
+# --- arrival and memory
+# ---------------------------------------------------------------------------------------------------
 
 
 def test_a_receiver_tells_lost_late_and_twice_apart():

@@ -1,4 +1,6 @@
-"""``effects``, ``questions`` and ``agent list | history``: what is refused before anybody is asked, and what people see."""
+"""``effects``, ``questions`` and ``agent list | history``: what is refused before anybody is asked, and what people
+see.
+"""
 
 import json
 from pathlib import Path

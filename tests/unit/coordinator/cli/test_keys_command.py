@@ -19,7 +19,9 @@ THREE = "c1=10.0.0.1:7500:7400,c2=host-2.example:7500:7400,c3=10.0.0.3:7500:7400
 
 
 def test_every_coordinator_can_start_from_what_was_made(cli: Cli, tmp_path: Path) -> None:
-    """The settings files are read by the coordinator's own reader; paths in them are relative, so the folder may move."""
+    """The settings files are read by the coordinator's own reader; paths in them are relative, so the folder
+    may move.
+    """
     ended = cli("keys", "init", tmp_path / "made", "--coordinators", THREE, "--cluster", "shop")
     assert ended.code == 0, ended.err
     folder = (tmp_path / "made").rename(tmp_path / "moved")

@@ -188,9 +188,21 @@ def test_a_store_alone_does_not_know_names_and_the_command_says_so(cli: Cli, mad
 
 def fork(cli: Cli, made: Made, *options: object) -> object:
     return cli(
-        "epoch", "fork", "x", "--cluster", "try", "--store", made.folder / "other", "--from-store",
-        made.folder / "store", "--secret-file", made.secret_file, "--fork-secret-file", made.folder / "try.secret", *options,
-    )  # fmt: skip
+        "epoch",
+        "fork",
+        "x",
+        "--cluster",
+        "try",
+        "--store",
+        made.folder / "other",
+        "--from-store",
+        made.folder / "store",
+        "--secret-file",
+        made.secret_file,
+        "--fork-secret-file",
+        made.folder / "try.secret",
+        *options,
+    )
 
 
 def test_a_fork_asks_the_coordinators_what_a_name_is_and_pins_nothing_where_all_is_kept(

@@ -1,4 +1,6 @@
-"""D5: what a store lists may be old, or empty: that is an error where somebody asks for the newest, and nothing else asks."""
+"""D5: what a store lists may be old, or empty: that is an error where somebody asks for the newest, and nothing else
+asks.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""How the command starts and ends as a process: start-up cost, pipes, other packages' commands, the coordinator's settings."""
+"""How the command starts and ends as a process: start-up cost, pipes, other packages' commands, the coordinator's
+settings.
+"""
 
 import contextlib
 import os
@@ -138,7 +140,9 @@ def test_a_process_ends_with_the_code_and_without_a_traceback(refusing: str) -> 
 
 
 def test_an_interrupt_while_nobody_answers_ends_at_once_without_a_traceback() -> None:
-    """Pressed again where the first came in the instant before the process began to wait: Python then sees it only afterwards."""
+    """Pressed again where the first came in the instant before the process began to wait: Python then sees it only
+    afterwards.
+    """
     with socket.create_server(("127.0.0.1", 0)) as silent:
         command = [sys.executable, "-m", "coordinator.cli", "status", "--coordinators"]
         child = subprocess.Popen(

@@ -1,4 +1,6 @@
-"""Participants without agents, newcomers that declare a lost member's agents, series of crashes; and planted bugs for each."""
+"""Participants without agents, newcomers that declare a lost member's agents, series of crashes; and planted bugs for
+each.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""A new cluster has its identity and its policy before anybody is registered, even if the leader's proposals get lost."""
+"""A new cluster has its identity and its policy before anybody is registered, even if the leader's proposals
+get lost.
+"""
 
 from __future__ import annotations
 

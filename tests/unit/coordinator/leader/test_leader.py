@@ -317,7 +317,9 @@ def test_sleep_of_the_leader_itself_costs_no_participant_its_lease():
 
 
 def test_new_leader_gives_participants_time_to_find_it_before_it_fences_them():
-    """1.5 s until they notice that the old one hangs, 3 s at a coordinator that hangs as well; its own lease is over then."""
+    """1.5 s until they notice that the old one hangs, 3 s at a coordinator that hangs as well; its own lease is over
+    then.
+    """
     world = cluster("a", "b")
     world.sleep(world.leader)
     for participant in world.participants.values():

@@ -1,4 +1,7 @@
-"""Participants whose connection has closed. A probe of their address shows whether they are gone or only disconnected."""
+"""Participants whose connection has closed.
+
+A probe of their address shows whether they are gone or only disconnected.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""A leader rolls the cluster back: why, which hosts get which agents, fences and restore orders, with failures at each step."""
+"""A leader rolls the cluster back: why, which hosts get which agents, fences and restore orders, with failures at each
+step.
+"""
 
 from __future__ import annotations
 
@@ -1106,7 +1108,9 @@ def given_away(policy=RECOVERING):
 
 @pytest.mark.parametrize("epoch", [1, 2], ids=["before it was given away", "behind that"])
 def test_agent_that_was_given_away_and_has_left_does_not_begin_where_it_was_before_a_rollback_brings_it(epoch):
-    """Its first host still declares the agent when it connects again, but does not run it: a message for it would get lost."""
+    """Its first host still declares the agent when it connects again, but does not run it: a message for it would get
+    lost.
+    """
     world = given_away()
     commit(world, 2)
     b = world.participants["b"]
@@ -1183,7 +1187,10 @@ def test_agent_whose_host_comes_back_with_code_that_does_not_take_it_is_waited_f
 
 
 def test_program_that_calls_its_agents_otherwise_is_not_given_them_under_the_old_names():
-    """The host could take their kind. But an operator has to map the old names, which is not possible once they have a host."""
+    """The host could take their kind.
+
+    But an operator has to map the old names, which is not possible once they have a host.
+    """
     world = World(policy=RECOVERING)
     world.elect(world.coordinators[0])
     world.add("a", "b", kinds=("worker",))

@@ -1,4 +1,6 @@
-"""The leader asks the hosts of rules about each epoch, and the ledger keeps the verdicts and the epochs that they need."""
+"""The leader asks the hosts of rules about each epoch, and the ledger keeps the verdicts and the epochs that
+they need.
+"""
 
 import pytest
 

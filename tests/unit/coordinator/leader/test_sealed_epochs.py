@@ -18,7 +18,10 @@ PATIENCE_S = FORSAKE_AFTER_NS / SECOND
 
 
 def orphaned(*, coordinators=3, **attributes):
-    """An epoch is sealed, and its leader dies before the manifest is stored. The dead leader still has the manifest's bytes."""
+    """An epoch is sealed, and its leader dies before the manifest is stored.
+
+    The dead leader still has the manifest's bytes.
+    """
     world = cluster("a", "b", coordinators=coordinators, **attributes)
     world.trigger()
     world.run(until=lambda: ("proposed", "seal") in world.happened)
@@ -48,7 +51,8 @@ def stone(world, epoch=1):
     return decode_tombstone(world.store.get(manifest_key(epoch), size_max=1 << 20))
 
 
-# --- what cannot be finished --------------------------------------------------------------------------------------------
+# --- what cannot be finished
+# --------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("data", [b"{}", None], ids=["damaged", "gone"])
@@ -222,7 +226,8 @@ def test_lost_member_is_brought_back_after_a_sealed_epoch_was_forsaken():
     assert world.state_of(1) == "aborted"
 
 
-# --- an operator's word -------------------------------------------------------------------------------------------------
+# --- an operator's word
+# -------------------------------------------------------------------------------------------------
 
 
 def test_operator_ends_at_once_what_cannot_be_finished():
@@ -306,11 +311,15 @@ def test_operator_who_asks_while_it_is_being_forsaken_is_answered_too():
     assert world.answers[request]["ok"]
 
 
-# --- what it costs ------------------------------------------------------------------------------------------------------
+# --- what it costs
+# ------------------------------------------------------------------------------------------------------
 
 
 def test_undisturbed_epoch_has_no_step_more_for_it():
-    """The leader makes one put, and three entries besides the batches of reports. Forsaking costs nothing until it is needed."""
+    """The leader makes one put, and three entries besides the batches of reports.
+
+    Forsaking costs nothing until it is needed.
+    """
     world = cluster("a", "b")
     world.trigger()
     world.run(until=lambda: world.state_of(1) == "committed")
@@ -320,7 +329,8 @@ def test_undisturbed_epoch_has_no_step_more_for_it():
     assert [kind for kind in kinds[kinds.index("start") :] if kind != "reports"] == ["start", "seal", "commit"]
 
 
-# --- what people see ----------------------------------------------------------------------------------------------------
+# --- what people see
+# ----------------------------------------------------------------------------------------------------
 
 
 def test_why_says_what_is_wrong_and_what_helps():
@@ -345,7 +355,8 @@ def test_manifest_of_a_forsaken_epoch_is_missing_and_not_corrupt():
         decode_manifest(world.store.get(manifest_key(1), size_max=1 << 20))
 
 
-# --- several at once ----------------------------------------------------------------------------------------------------
+# --- several at once
+# ----------------------------------------------------------------------------------------------------
 
 
 def test_later_epoch_that_is_sealed_already_commits_behind_one_that_is_forsaken():
@@ -375,7 +386,8 @@ def test_later_epoch_that_is_sealed_already_commits_behind_one_that_is_forsaken(
     assert world.epoch(3).previous == world.epoch(2).manifest
 
 
-# --- answers that are not this epoch's ----------------------------------------------------------------------------------
+# --- answers that are not this epoch's
+# ----------------------------------------------------------------------------------
 
 
 def test_answer_about_another_manifest_forsakes_nothing():

@@ -1,4 +1,6 @@
-"""Workers load the shards of a lost one side by side, but only after the first has taken the messages that go with no shard."""
+"""Workers load the shards of a lost one side by side, but only after the first has taken the messages that go with no
+shard.
+"""
 
 import pytest
 

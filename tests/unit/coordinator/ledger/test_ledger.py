@@ -772,7 +772,9 @@ def test_snapshot_that_is_not_one_is_refused_and_changes_nothing(spoil):
 
 
 def test_dump_of_a_full_history_takes_less_time_than_an_election_timeout():
-    """The dump is made on the thread that sends Raft's heartbeats, so 0.5 s would depose the leader at each compaction."""
+    """The dump is made on the thread that sends Raft's heartbeats, so 0.5 s would depose the leader at
+    each compaction.
+    """
     log = Log()
     log.members(*(f"participant-{i:03}" for i in range(200)))
     for _ in range(EPOCH_MEMBER_ROWS_MAX // 200):

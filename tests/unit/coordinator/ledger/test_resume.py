@@ -1,4 +1,6 @@
-"""The ledger's rules of `durability="turn"`: a participant that comes back with its log stays a member, without a rollback."""
+"""The ledger's rules of `durability="turn"`: a participant that comes back with its log stays a member, without a
+rollback.
+"""
 
 from __future__ import annotations
 

@@ -279,7 +279,9 @@ def left_elsewhere():
 @pytest.mark.parametrize("alive", [True, False])
 @pytest.mark.parametrize("undone", [False, True])
 def test_what_a_rollback_undoes_decides_whether_an_agent_that_left_elsewhere_is_a_new_one(alive, undone):
-    """A rollback to before the agent left repeats its work with the same ids, whether its first host is live or lost."""
+    """A rollback to before the agent left repeats its work with the same ids, whether its first host is live
+    or lost.
+    """
     log = left_elsewhere()
     commit(log, 2, OTHER, MANIFEST)
     if not alive:
@@ -367,7 +369,10 @@ def test_names_that_are_only_exchanged_are_nobody_s_second_life():
 
 @pytest.mark.parametrize("taken", [False, True])
 def test_one_of_two_that_have_exchanged_names_begins_anew_as_a_new_one(taken):
-    """The epoch holds only the other agent. That one had this name first, and its messages and steps have ids from it."""
+    """The epoch holds only the other agent.
+
+    That one had this name first, and its messages and steps have ids from it.
+    """
     log = recovering("a", "b")
     if taken:
         lose(log, "b")
@@ -511,7 +516,10 @@ def test_new_leader_is_noted_in_a_running_rollback():
 
 @pytest.mark.parametrize("seed", range(40))
 def test_any_order_of_repeated_and_late_commands_ends_alike(seed):
-    """Notes of two incarnations come shuffled and repeated. The record is done exactly when all its own members have restored."""
+    """Notes of two incarnations come shuffled and repeated.
+
+    The record is done exactly when all its own members have restored.
+    """
     chance = random.Random(seed)
     log = recovering("a", "b", "c")
     roll_back(log)
@@ -551,7 +559,10 @@ def test_a_rollback_that_comes_late_does_not_give_up_what_was_committed_since():
 
 
 def test_names_and_losses_follow_all_rollbacks_since_an_epoch():
-    """An agent is renamed twice, by rollbacks to different epochs. One that was given up in between has its new name, too."""
+    """An agent is renamed twice, by rollbacks to different epochs.
+
+    One that was given up in between has its new name, too.
+    """
     log = recovering("a", "b", "c")
     assert roll_back(log, renames=(("w/a", "w/m"), ("w/b", "w/n")))["ok"]
     begin(log, "a", "b", "c")

@@ -15,7 +15,9 @@ from coordinator.config import load_config
 from coordinator.runtime.service import run, serve
 
 frozen, thresholds = gc.get_freeze_count(), gc.get_threshold()
-signal.signal(signal.SIGUSR1, lambda *_: print(gc.get_freeze_count() > frozen, gc.get_threshold() > thresholds, file=out))
+signal.signal(
+    signal.SIGUSR1, lambda *_: print(gc.get_freeze_count() > frozen, gc.get_threshold() > thresholds, file=out)
+)
 out = open(1, "w", buffering=1, closefd=False)
 config = load_config(sys.argv[1], env={}, flags={})
 """

@@ -1,4 +1,6 @@
-"""Tokens, intents and the ledger's own rules; what every backend must do is in tests/conformance/test_effect_backends.py."""
+"""Tokens, intents and the ledger's own rules; what every backend must do is in
+tests/conformance/test_effect_backends.py.
+"""
 
 import itertools
 
@@ -28,9 +30,21 @@ PLACE = Place("two", "a/b", b"n" * 16, after=4, participant="p2", incarnation=2,
 
 def entry(name: str, claim_id: bytes = b"c", kind: Kind = Kind.STEP) -> Entry:
     return Entry(
-        token=name, kind=kind, agent="a/b", message_id=b"m" * 16, name=name, ordinal=0, intent=b"", shown="", payload=b"",
-        participant="p1", incarnation=1, session=1, claim_id=claim_id, claimed_at=5,
-    )  # fmt: skip
+        token=name,
+        kind=kind,
+        agent="a/b",
+        message_id=b"m" * 16,
+        name=name,
+        ordinal=0,
+        intent=b"",
+        shown="",
+        payload=b"",
+        participant="p1",
+        incarnation=1,
+        session=1,
+        claim_id=claim_id,
+        claimed_at=5,
+    )
 
 
 def test_token_is_a_position_and_nothing_else():

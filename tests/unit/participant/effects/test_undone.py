@@ -18,11 +18,26 @@ def done(token: str, message: str, **more: Any) -> Entry:
     """After the cut of epoch 3, which everybody goes back to."""
     return Entry(
         **{
-            "token": token, "kind": Kind.STEP, "agent": "a/b", "message_id": message.encode(), "name": "act", "ordinal": 0,
-            "intent": b"five", "shown": "(5,)", "payload": b"", "participant": "p1", "incarnation": 1, "session": 1,
-            "claim_id": b"c", "claimed_at": 5, "state": State.DONE, "result": b"receipt", "after": 3, **more,
+            "token": token,
+            "kind": Kind.STEP,
+            "agent": "a/b",
+            "message_id": message.encode(),
+            "name": "act",
+            "ordinal": 0,
+            "intent": b"five",
+            "shown": "(5,)",
+            "payload": b"",
+            "participant": "p1",
+            "incarnation": 1,
+            "session": 1,
+            "claim_id": b"c",
+            "claimed_at": 5,
+            "state": State.DONE,
+            "result": b"receipt",
+            "after": 3,
+            **more,
         }
-    )  # fmt: skip
+    )
 
 
 def wanted(place: str, message: str = "other", **more: Any) -> Wanted:

@@ -45,9 +45,16 @@ def test_a_turn_is_one_flat_record_of_this_form():
     world.flush()
     ((_, (record,)),) = world.batches
     assert msgspec.msgpack.decode(record)[:9] == [
-        1, "worker/a", (1).to_bytes(16, "big"), "q", 1, [["count", 2, None]],
-        [["r", 1, msgspec.msgpack.decode(world.remote[0][1])]], [], [],
-    ]  # fmt: skip
+        1,
+        "worker/a",
+        (1).to_bytes(16, "big"),
+        "q",
+        1,
+        [["count", 2, None]],
+        [["r", 1, msgspec.msgpack.decode(world.remote[0][1])]],
+        [],
+        [],
+    ]
     assert record.hex().startswith("dc001201a8776f726b65722f61c410")
     # The records of earlier releases end before the version, the past or the uptime.
     (now,) = decode_records(body_of([record]))
@@ -79,9 +86,16 @@ def test_a_logged_timer_keeps_its_time_whatever_is_done_to_the_wall_clock(set_at
     timer, data = world.message("worker/a", (), 2)
     envelope = world.hosts["worker/a"].mailbox.popleft()[0]
     world.writer.turn(
-        envelope, changes=[], sends=[], timers=[(300, timer, data)], outputs=[], steps=[], attempt=1,
-        at=set_at.wall, uptime=set_at.uptime,
-    )  # fmt: skip
+        envelope,
+        changes=[],
+        sends=[],
+        timers=[(300, timer, data)],
+        outputs=[],
+        steps=[],
+        attempt=1,
+        at=set_at.wall,
+        uptime=set_at.uptime,
+    )
     world.flush()
     again = World(logged=False)
     replay = Replay(again.hosts)

@@ -1,7 +1,7 @@
 """Participants' machines on a network in memory, with time and loss in the test's hands, and a check of each cut.
 
-Each participant hosts one agent, ``agent/<id>``, that holds an amount of money. A message moves some of it. No driver, no
-hosts, no stores: what is tested is the machine.
+Each participant hosts one agent, ``agent/<id>``, that holds an amount of money. A message moves some of it. No driver,
+no hosts, no stores: what is tested is the machine.
 """
 
 from __future__ import annotations

@@ -10,11 +10,45 @@ from participant import Agent, Participant, ParticipantConfig
 from protocol.errors import ConfigError
 
 FOR_USERS = {
-    "address", "agents", "answer", "busy", "dead_letters", "dry_run", "effects", "events", "incarnation", "ingest",
-    "ingest_nowait", "leave", "outgoing_bytes", "parked", "prune_effects", "questions", "record_ns_max", "retrying",
-    "session", "settle", "statistics", "wait_idle", "wait_member", "wait_quiet", "run", "stopped", "resume_agent",
-    "retry_dead_letters", "drop_dead_letters", "call", "forget_agent", "cancel", "stream", "http_address", "abort", "undo", "redo", "copy",
-}  # fmt: skip
+    "address",
+    "agents",
+    "answer",
+    "busy",
+    "dead_letters",
+    "dry_run",
+    "effects",
+    "events",
+    "incarnation",
+    "ingest",
+    "ingest_nowait",
+    "leave",
+    "outgoing_bytes",
+    "parked",
+    "prune_effects",
+    "questions",
+    "record_ns_max",
+    "retrying",
+    "session",
+    "settle",
+    "statistics",
+    "wait_idle",
+    "wait_member",
+    "wait_quiet",
+    "run",
+    "stopped",
+    "resume_agent",
+    "retry_dead_letters",
+    "drop_dead_letters",
+    "call",
+    "forget_agent",
+    "cancel",
+    "stream",
+    "http_address",
+    "abort",
+    "undo",
+    "redo",
+    "copy",
+}
 SETTINGS = {field.name: field for field in fields(ParticipantConfig)}
 
 
@@ -50,14 +84,34 @@ def test_each_argument_has_a_sentence_and_a_setting_s_is_that_of_the_configurati
 
 def test_each_setting_reaches_the_configuration() -> None:
     given = {
-        "id": "one", "cluster": "shop", "coordinators": ["c1:7400"], "transport": "mqtts://broker:8883", "mqtt_ca_file": "ca",
-        "mqtt_cert_file": "cert", "mqtt_key_file": "key", "store": "memory:x", "local": "here", "durability": "turn",
-        "effects": "redis://r:6379", "settled_ledgers": ["gone"], "ca_file": "authority", "secret_file": "secret",
-        "listen": "127.0.0.1:1", "advertise": "127.0.0.1:2", "targets": ["two"], "allow_cloudpickle": True,
-        "max_concurrent_epochs": 7, "recording_bytes_max": 8, "in_flight_bytes_max": 9, "input_log_bytes_max": 10,
-        "allow_lost_input": True, "idle_after": 11, "own_checkpoints": 12_000, "expire_keys": True,
+        "id": "one",
+        "cluster": "shop",
+        "coordinators": ["c1:7400"],
+        "transport": "mqtts://broker:8883",
+        "mqtt_ca_file": "ca",
+        "mqtt_cert_file": "cert",
+        "mqtt_key_file": "key",
+        "store": "memory:x",
+        "local": "here",
+        "durability": "turn",
+        "effects": "redis://r:6379",
+        "settled_ledgers": ["gone"],
+        "ca_file": "authority",
+        "secret_file": "secret",
+        "listen": "127.0.0.1:1",
+        "advertise": "127.0.0.1:2",
+        "targets": ["two"],
+        "allow_cloudpickle": True,
+        "max_concurrent_epochs": 7,
+        "recording_bytes_max": 8,
+        "in_flight_bytes_max": 9,
+        "input_log_bytes_max": 10,
+        "allow_lost_input": True,
+        "idle_after": 11,
+        "own_checkpoints": 12_000,
+        "expire_keys": True,
         "log": "postgresql://db:5432/shop",
-    }  # fmt: skip
+    }
     assert {*given, "secret", "database"} == set(SETTINGS)
     assert all(value != SETTINGS[name].default for name, value in given.items()), "else nothing is shown"
     config = Participant(**given).config

@@ -335,7 +335,9 @@ def test_three_open_cuts_keep_what_each_still_needs():
 
 
 def test_an_epoch_compares_with_the_base_that_it_was_frozen_over():
-    """The second commits while the third and fourth are open: what had changed before it is still news to the fourth."""
+    """The second commits while the third and fourth are open: what had changed before it is still news to
+    the fourth.
+    """
     world, agent = store(fill)
     world.epoch(1)
     frozen, contents = {}, {}

@@ -1,4 +1,6 @@
-"""protocol.epochs.manifest, protocol.epochs.documents, protocol.epochs.digests: canonical bytes, strict decoding, Merkle root, signature."""
+"""protocol.epochs.manifest, protocol.epochs.documents, protocol.epochs.digests: canonical bytes, strict decoding,
+Merkle root, signature.
+"""
 
 import json
 from pathlib import Path

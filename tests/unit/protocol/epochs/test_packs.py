@@ -29,7 +29,9 @@ def packed(*chunks):
 
 
 def forged(payload, *, name=None, stored=None, length=None, offset=8, method=1, version=1, count=1):
-    """A pack whose digests all fit but whose index says what we want: the work of somebody who can write to the store."""
+    """A pack whose digests all fit but whose index says what we want: the work of somebody who can write to
+    the store.
+    """
     index = struct.pack(
         ">32sQIIB",
         bytes.fromhex((name or digest(b"x"))[3:]),

@@ -48,7 +48,8 @@ def there(store):
     return store.get(KEY, size_max=MANIFEST_BYTES_MAX)
 
 
-# --- who is first -------------------------------------------------------------------------------------------------------
+# --- who is first
+# -------------------------------------------------------------------------------------------------------
 
 
 def test_a_manifest_that_comes_after_the_key_was_taken_is_refused(store):
@@ -108,7 +109,8 @@ def test_a_tombstone_of_this_epoch_stays_whatever_was_sealed(store):
         put_manifest(store, KEY, OURS)
 
 
-# --- stores that do not do what they say --------------------------------------------------------------------------------
+# --- stores that do not do what they say
+# --------------------------------------------------------------------------------
 
 
 def test_a_read_that_goes_wrong_costs_no_manifest_that_is_there():
@@ -167,7 +169,8 @@ def test_a_store_that_fails_decides_nothing():
     assert not list(store.list(""))
 
 
-# --- what readers see ---------------------------------------------------------------------------------------------------
+# --- what readers see
+# ---------------------------------------------------------------------------------------------------
 
 
 def test_a_tombstone_is_small_and_a_manifest_that_is_as_small_is_none():

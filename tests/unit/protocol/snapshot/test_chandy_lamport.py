@@ -1,4 +1,7 @@
-"""protocol.snapshot.chandy_lamport: one participant's machine, event by event. Scenarios are named after bugs that others had."""
+"""protocol.snapshot.chandy_lamport: one participant's machine, event by event.
+
+Scenarios are named after bugs that others had.
+"""
 
 from __future__ import annotations
 
@@ -138,7 +141,9 @@ def test_marker_overtakes_a_message():
 
 
 def test_message_after_the_marker_handled_before_the_record():
-    """Marker and next message back to back: the record is an effect of the marker's step, so it precedes the message."""
+    """Marker and next message back to back: the record is an effect of the marker's step, so it precedes
+    the message.
+    """
     q = Q()
     effects = q.marker(C1, 1)
     assert isinstance(effects[0], RecordState)
@@ -248,7 +253,9 @@ def test_record_by_reference():
 
 
 def test_wrong_channel_identity():
-    """Two peers with one local number each, and the opposite direction to one of them: only the marker's channel closes."""
+    """Two peers with one local number each, and the opposite direction to one of them: only the marker's channel
+    closes.
+    """
     q = Q(incoming=(C1, C2), outgoing=(OUT1, OUT2))
     q.start(1)
     q.marker(C1, 1)

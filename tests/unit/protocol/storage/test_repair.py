@@ -63,7 +63,10 @@ def test_at_no_moment_of_a_repair_is_there_nothing(store, put):
 
 @pytest.mark.parametrize("put", [put_content, put_manifest])
 def test_a_repair_that_comes_to_nothing_is_to_be_tried_again_and_is_no_success(put):
-    """A store that answers and does nothing, or whose next object is damaged as well. No refusal: the key is nobody else's."""
+    """A store that answers and does nothing, or whose next object is damaged as well.
+
+    No refusal: the key is nobody else's.
+    """
 
     class Bad(MemoryStore):
         bad = 2
@@ -110,7 +113,9 @@ def test_what_is_there_already_is_not_written_again(store):
 
 @pytest.mark.parametrize("bit", range(8))
 def test_a_manifest_with_one_flipped_bit_makes_way_for_the_sealed_one(store, bit):
-    """Wherever it is, the names of agents included, which no Merkle root covers; but for the format, since a later build's is left to that build."""
+    """Wherever it is, the names of agents included, which no Merkle root covers; but for the format, since a later
+    build's is left to that build.
+    """
     key = manifest_key(7)
     right = manifest()
     kept = []
@@ -134,7 +139,9 @@ def test_an_older_epochs_manifest_under_this_key_makes_way(store):
 
 
 def test_a_whole_manifest_of_others_stays(store):
-    """A store that another cluster of this name has written to, before its ledger was lost: nothing of it is destroyed."""
+    """A store that another cluster of this name has written to, before its ledger was lost: nothing of it
+    is destroyed.
+    """
     key = manifest_key(7)
     theirs = manifest(snapshot=b"another state")
     store.put(key, theirs)

@@ -1,4 +1,6 @@
-"""Failpoints: armed only on purpose and only on this machine; each says that it acted; each has a place and a sentence."""
+"""Failpoints: armed only on purpose and only on this machine; each says that it acted; each has a place and
+a sentence.
+"""
 
 import errno
 import re

@@ -37,7 +37,9 @@ def calls(monkeypatch):
 
 
 def test_a_replaced_file_is_whole_before_it_has_its_name_and_the_name_is_durable(tmp_path, calls):
-    """The folder is synced before as well: what was named earlier (a snapshot) never comes later than this (the trimmed journal)."""
+    """The folder is synced before as well: what was named earlier (a snapshot) never comes later than this (the trimmed
+    journal).
+    """
     folder = tmp_path.name
     FolderFiles(tmp_path).replace("journal", b"content")
     assert calls == [

@@ -1,4 +1,6 @@
-"""Questions to participants and the bounds of outside input at a coordinator, with a hub that only notes what is asked."""
+"""Questions to participants and the bounds of outside input at a coordinator, with a hub that only notes what
+is asked.
+"""
 
 from __future__ import annotations
 

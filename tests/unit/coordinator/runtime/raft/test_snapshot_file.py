@@ -165,7 +165,9 @@ def deliver(target: GuardedMember, message: dict) -> list[dict]:
 
 
 def test_an_installed_snapshot_keeps_agreeing_entries_behind_it():
-    """Raft section 7: "retain log entries following it". The stock library clears them though they were acknowledged."""
+    """Raft section 7: "retain log entries following it". The stock library clears them though they
+    were acknowledged.
+    """
     files = disk()
     journal_of(files, 1, 15)
     follower = member(files)

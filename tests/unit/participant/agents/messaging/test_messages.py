@@ -199,7 +199,8 @@ def test_pydantic_models_are_messages():
         registry.decode("Model", 1, b"\x81\xa4name\x01")
 
 
-# --- what can be saved (participant.state.encoding.schema) ---------------------------------------------------------------------------
+# --- what can be saved (participant.state.encoding.schema)
+# ---------------------------------------------------------------------------
 
 
 def test_kinds_of_types():

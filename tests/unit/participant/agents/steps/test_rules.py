@@ -39,8 +39,13 @@ async def charge(order: str, cents: int, *, token: str) -> Receipt:
 
 def called(function: Any = charge, *arguments: Any, calls: TurnSteps | None = None, **settings: Any) -> StepCall:
     defaults: dict[str, Any] = {
-        "name": None, "retry": None, "resolve": None, "idempotent": False, "intent": EVERYTHING, "diverged": "refuse",
-    }  # fmt: skip
+        "name": None,
+        "retry": None,
+        "resolve": None,
+        "idempotent": False,
+        "intent": EVERYTHING,
+        "diverged": "refuse",
+    }
     keywords = settings.pop("keywords", {})
     return step_call("a/b", calls or TurnSteps(), function, arguments, keywords, **{**defaults, **settings})
 
@@ -186,10 +191,24 @@ def test_plain_functions_and_coroutine_functions_are_told_apart():
 
 def entry(state: State, result: bytes = b"", reason: str = "", kind: Kind = Kind.STEP) -> Entry:
     return Entry(
-        token="t", kind=kind, agent="a/b", message_id=b"m" * 16, name="charge", ordinal=0, intent=b"i", shown="(1,)",
-        payload=b"", participant="p", incarnation=1, session=1, claim_id=b"c", claimed_at=0, state=state, result=result,
+        token="t",
+        kind=kind,
+        agent="a/b",
+        message_id=b"m" * 16,
+        name="charge",
+        ordinal=0,
+        intent=b"i",
+        shown="(1,)",
+        payload=b"",
+        participant="p",
+        incarnation=1,
+        session=1,
+        claim_id=b"c",
+        claimed_at=0,
+        state=state,
+        result=result,
         reason=reason,
-    )  # fmt: skip
+    )
 
 
 def test_what_a_call_returns_is_what_was_recorded(monkeypatch):

@@ -54,7 +54,8 @@ def test_without_a_later_bound_the_first_one_stays() -> None:
     assert max(delays(Backoff(first=0.05, most=1.0), 3 * LONG_SECONDS)) <= 1.0
 
 
-# --- the control connection -----------------------------------------------------------------------------------------------
+# --- the control connection
+# -----------------------------------------------------------------------------------------------
 
 
 class SkippingSelector(selectors.DefaultSelector):

@@ -1,4 +1,7 @@
-"""A participant's local folder, read by somebody else: damaged, in use, or as it should be. Nothing in it ever changes."""
+"""A participant's local folder, read by somebody else: damaged, in use, or as it should be.
+
+Nothing in it ever changes.
+"""
 
 from __future__ import annotations
 

@@ -74,7 +74,10 @@ def test_a_folder_that_is_not_free_is_refused_and_nothing_is_made(tmp_path, monk
 
 
 def test_another_process_holds_its_folder_until_it_dies(tmp_path: Path):
-    code = "import sys; from participant.runtime.workspaces.claims import claim; claim(sys.argv[1], 'a/b'); input('held\\n')"
+    code = (
+        "import sys; from participant.runtime.workspaces.claims import claim; claim(sys.argv[1], 'a/b'); "
+        "input('held\\n')"
+    )
     with subprocess.Popen(
         [sys.executable, "-c", code, tmp_path / "p/ann"], stdin=subprocess.PIPE, stdout=subprocess.PIPE
     ) as other:

@@ -1,4 +1,6 @@
-"""pydantic models that do something of their own: they come back as they were, and what a released version saved is read."""
+"""pydantic models that do something of their own: they come back as they were, and what a released version saved is
+read.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""What `participant.state.encoding.schema` keeps of classes with code of their own; `tests/property/test_values.py` has the rest."""
+"""What `participant.state.encoding.schema` keeps of classes with code of their own; `tests/property/test_values.py` has
+the rest.
+"""
 
 from __future__ import annotations
 

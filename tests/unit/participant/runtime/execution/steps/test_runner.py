@@ -92,9 +92,21 @@ class World:
 
     async def do_a_step(self) -> None:
         entry = Entry(
-            token=TOKEN, kind=Kind.STEP, agent="a/b", message_id=b"m" * 16, name="charge", ordinal=0, intent=b"", shown="",
-            payload=b"", participant="p1", incarnation=1, session=1, claim_id=b"c", claimed_at=5,
-        )  # fmt: skip
+            token=TOKEN,
+            kind=Kind.STEP,
+            agent="a/b",
+            message_id=b"m" * 16,
+            name="charge",
+            ordinal=0,
+            intent=b"",
+            shown="",
+            payload=b"",
+            participant="p1",
+            incarnation=1,
+            session=1,
+            claim_id=b"c",
+            claimed_at=5,
+        )
         await self.effects.claim(entry, self.fence)
         await self.effects.end(TOKEN, self.fence, b"c", State.DONE, result=b"paid")
 

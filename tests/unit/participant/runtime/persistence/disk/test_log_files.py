@@ -62,7 +62,9 @@ def test_a_torn_tail_is_cut_off_by_the_segment_that_follows():
 
 
 def test_what_a_life_recovers_is_durable_before_it_is_believed():
-    """An earlier life died between write and sync: its successor reads the page cache, and tells others what it has read."""
+    """An earlier life died between write and sync: its successor reads the page cache, and tells others what it has
+    read.
+    """
     files = disk()
     log, _ = opened(files)
     written(log, 1)
