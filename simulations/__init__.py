@@ -1,4 +1,4 @@
-"""The same machines under seeded failures, and real clusters on this machine.
+"""Deterministic simulation of Cleancut clusters under seeded faults, and tools that run real local clusters.
 
 Public names are imported when first used. `protocol.lazy` says how to add one.
 """

@@ -36,5 +36,5 @@ def build_digest() -> str:
 
 
 def python_version() -> str:
-    """Major and minor version of Python: another one may run a program in another way."""
+    """Return Python's major and minor version. The same seed may run differently on another version."""
     return f"{sys.version_info.major}.{sys.version_info.minor}"

@@ -1,6 +1,6 @@
-"""Options and faults: together with the code they determine a run. A replay file holds both.
+"""The options and faults that, together with the code, determine a simulated run. A replay file stores both.
 
-A seed draws them (`simulations.faults.swarm`). To shrink a failure they are changed one by one.
+`simulations.faults.swarm` generates them from a seed. The shrinker changes them one at a time to minimize a failure.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 
 def describe_options(options: Options) -> str:
-    """All of them in one line."""
+    """Format all options on one line."""
     fields = msgspec.to_builtins(options)
     return "options: " + " ".join(
         f"{name}={value}" for name, value in fields.items() if value not in ("", []) and name != "runtimes"
@@ -37,7 +37,7 @@ def describe_options(options: Options) -> str:
 
 
 def describe_fault(fault: Any) -> str:  # noqa: ANN401 - a Fault, imported late
-    """In one line."""
+    """Format a fault on one line."""
     details = {name: value for name, value in msgspec.to_builtins(fault).items() if name not in {"kind", "at_ns"}}
     return f"{fault.at_ns / 1e6:10.3f} ms {fault.kind} " + " ".join(
         f"{name}={value}" for name, value in details.items()
@@ -46,9 +46,9 @@ def describe_fault(fault: Any) -> str:  # noqa: ANN401 - a Fault, imported late
 
 FORMAT: Final = 1
 FOLLOWER: Final = "a follower"
-"""As `Fault.who`: the first worker that does not lead."""
+"""Value of `Fault.who` that selects the first worker that is not the leader."""
 LEADER: Final = "leader"
-"""As `Fault.who`, with `Options.one_url`: the participant that leads when the fault begins."""
+"""Value of `Fault.who` that selects the current leader. Needs `Options.one_url`."""
 TOPOLOGIES: Final = ("mesh", "ring", "line", "star", "random", "one-way", "isolated")
 """``one-way``: not strongly connected, with a member that only sends and one that only receives; ``isolated``: a mesh, and a
 member without any channel."""
@@ -72,7 +72,7 @@ ASKED_FOR: Final = (
     "left-out",
     "routine",
 )
-"""Workloads that no seed draws by itself. They draw their own worlds."""
+"""Workloads that run only when selected with `--workload`. Each generates its own options and faults."""
 RECOVERING_WORKLOADS: Final = (*WORKLOADS, "orders", "failing", "calls", "customers", "guests", *ASKED_FOR)
 """All workloads, also those that need recovery."""
 FEATURES: Final = (
@@ -82,8 +82,9 @@ FEATURES: Final = (
 )
 """What the handlers and users of the workload `mixed` may do."""
 CHANGES: Final = ("version", "function", "step", "kind", "broken", "taken-back")
-"""What new code may bring there: a raised ``state_version``, another name for a step's function or for a step, a new kind,
-a migration that raises, or a raised ``state_version`` whose deploy is taken back after a moment."""
+"""Code changes in the `mixed` workload: a higher `state_version`, a renamed step function, a renamed step, a new agent
+kind, a migration that raises, or a higher `state_version` whose deploy is soon reverted.
+"""
 ADDITIONS: Final = ("kind", "handler", "message-field", "state-field", "state-version")
 """What the new release may add in the workload `routine`."""
 
@@ -100,7 +101,7 @@ LIMITS: Final = (
     "pack_bytes",
     "recording_bytes_max",
 )
-"""Sizes and times of the product that the swarm sets to extreme values."""
+"""Size and time limits that some seeds set to extreme values."""
 PATIENT_NS: Final = 3600 * SECOND
 """A takeover after this long never happens within a run."""
 LENGTH_MAX_NS: Final = 24 * 3600 * SECOND
@@ -136,35 +137,35 @@ BOUNDS: Final[dict[str, tuple[int, int]]] = {
     "change_ns": (0, LENGTH_MAX_NS),
     "steps_max": (1, 10**12),
 }
-"""Least and greatest value of each number, in files and on the command line."""
+"""Inclusive range of each numeric option, in files and on the command line."""
 
 
 class Options(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
-    """One world. Durations in nanoseconds."""
+    """The configuration of one simulated cluster. Durations are in nanoseconds."""
 
     seed: int
     nodes: int = 4
-    """Participants."""
+    """Number of participants."""
     coordinators: int = 3
     workload: str = "bank"
     topology: str = "mesh"
     broker: bool = False
-    """Frames cross a broker (may repeat and overtake) instead of streams."""
+    """Frames pass through a broker, which may duplicate and reorder them, instead of direct connections."""
     latency_ns: int = MS
-    """Least time of a frame on its way."""
+    """Minimum network latency of a frame."""
     jitter_ns: int = 3 * MS
     store_ns: int = 5 * MS
     """Typical time of one operation of the object store."""
     turn_ns: int = 20_000
-    """Virtual time that a look at the clock takes while turns run: what a turn costs."""
+    """The cost of a turn: virtual time that passes on each clock read while turns run."""
     slice_steps: int = 4
-    """Small steps of encoding in a row. With a lower number more turns run in the middle of encoding."""
+    """Encoding steps between yields. A lower value interleaves more turns with snapshot encoding."""
     tick_ns: int = 60 * MS
     """Time between two actions of an agent."""
     burst: int = 3
-    """Messages of one action."""
+    """Messages that an agent sends per action."""
     interval_ns: int = SECOND
-    """Between epochs."""
+    """Time between epochs."""
     pause_ns: int = 0
     deadline_ns: int = 4 * SECOND
     max_concurrent: int = 1
@@ -178,7 +179,7 @@ class Options(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     segment_bytes: int = SEGMENT_TARGET_BYTES
     piece_bytes: int = PIECE_BYTES
     pack_bytes: int = PACK_TARGET_BYTES
-    """Sizes and times of channels and of stored objects: as in production, or extreme. A pack is finished as soon as it has its size."""
+    """Size at which a pack is closed. Like the limits above, it has its production value or an extreme one."""
     lease_ns: int = 3 * SECOND
     faults_ns: int = 20 * SECOND
     """Length of the phase with faults."""
@@ -190,38 +191,39 @@ class Options(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     straight: bool = False
     """Has no effect. Stored replay files have it."""
     api: bool = False
-    """Coordinators and hosts serve the HTTP API, to customers and an onlooker (`simulations.cluster.api`). Hosts need `listens`."""
+    """Serve the HTTP API to simulated clients (`simulations.cluster.api`). Hosts also need `listens`."""
     sealed: bool = False
     """Each participant has a key of its own, and frames are encrypted."""
     reader: bool = False
     """After the run, a log is read while it is written (`simulations.components.edges.log_reader`)."""
     transports: bool = False
-    """After the run, the product's transports carry frames: MQTT with `broker`, else WebSocket (`simulations.components.edges.transports`)."""
+    """After the run, exercise the real transport: MQTT with `broker`, otherwise WebSocket."""
     deep: bool = True
-    """Every fourth manifest is also judged by the product's own `verify`: down to the chunks; False: without them."""
+    """Whether Cleancut's own `verify`, which runs on every fourth manifest, also reads the chunks."""
     recovery: bool = False
-    """A participant that is lost comes back with a rollback; else with fresh agents, and the others go on without it."""
+    """Recover a lost participant's state. Otherwise it restarts with fresh agents and nobody rolls back."""
     by_hand: bool = False
     """With `recovery`: the policy is manual, and an operator asks for each rollback."""
     turns: bool = False
     """With `recovery`: turns are logged, and a participant that crashes continues from its log."""
     listens: bool = False
-    """Participants have addresses that coordinators can ask whether their process is still there."""
+    """Participants listen on addresses that coordinators can probe to detect a dead process."""
     runtimes: bool = False
     """Has no effect, since the drivers always run. Stored replay files have it."""
     elsewhere: bool = False
-    """With `recovery`: an operator moves, renames and gives up agents, and participants come and go for good (`simulations.faults.operators.operator`)."""
+    """With `recovery`: an operator moves, renames and abandons agents, and participants join and leave permanently."""
     takeover_ns: int = 0
-    """With `elsewhere`: participants take the agents of one that stays away for this long; 0: they take none. With `PATIENT_NS` agents move
-    only if an operator says so, and a lost host has to come back."""
+    """With `elsewhere`: how long a participant may be absent before others take over its agents. 0 disables takeover.
+    With `PATIENT_NS`, only an operator moves agents, and a lost host must return.
+    """
     spares: int = 0
     """With `elsewhere`: further participants without agents, which an operator starts."""
     settled: bool = False
     """With `orders`: a resolver cannot always tell what became of a step, and an operator decides."""
     losses: bool = False
-    """With `orders`: participants lose their disks whole, and customers come who give no token."""
+    """With `orders`: participants lose entire disks, and some customers send no idempotency key."""
     deploys: bool = False
-    """With recovery: participants leave in order, and their agents are kept."""
+    """With `recovery`: participants shut down gracefully and hand over their agents."""
     policy: Literal["periodic", "event", "adaptive"] = "periodic"
     """When the leader starts epochs."""
     collects: bool = False
@@ -229,11 +231,11 @@ class Options(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     history: bool = False
     """The cluster keeps a history of turns."""
     history_refused: bool = False
-    """With `history`: the store refuses each of its objects, also in the healed world."""
+    """With `history`: the store rejects all history objects, even after the faults end."""
     offline: bool = False
     """At the end an operator's tools work on a copy of the store (I57)."""
     refusals: bool = False
-    """Each refusal that an operator gets must be a listed one, and its condition must hold (I56)."""
+    """Check that each rejected operator request has a documented code whose condition holds (I56)."""
     checkpoint_bytes: int = 0
     """With `turns`: the participants' ``own_checkpoints``."""
     markers: Literal["all", "in-use", "mixed"] = "all"
@@ -249,44 +251,44 @@ class Options(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     namesake: bool = False
     """With `orders`: when the run is over, another cluster of the same name has orders charged at the same bank."""
     refuse: bool = False
-    """With `recovery`: if the newest epoch is damaged, a rollback does not go further back by itself. An operator has to name an epoch."""
+    """With `recovery`: if the newest epoch is corrupt, an operator must choose an older one; there is no fallback."""
     leases: bool = False
-    """With `recovery`: steps wait for effect leases, as in production. Stored runs without them keep their order of events."""
+    """With `recovery`: steps wait for effect leases, as in production. Off by default so saved runs stay the same."""
     own_ledgers: bool = False
     """With `orders` and `elsewhere`: each participant has an effect ledger on its own disk, in place of one for all."""
     database: bool = False
-    """With `elsewhere` and `deploys`: all logs are in one database, and hosts stand in for lost ones (`simulations.cluster.fleet`)."""
+    """With `elsewhere` and `deploys`: all logs are in one database, and hosts run recovery workers for lost ones."""
     one_url: bool = False
-    """With `database`: the ledger is there, too, and each participant has a coordinator (`simulations.cluster.one_url`)."""
+    """With `database`: the coordinators' ledger is in the database too, and each participant runs a coordinator."""
     brisk: bool = False
-    """With `database`: the leader has the rules of a ledger that is in that database, too (`Leader`'s ``in_database``)."""
+    """With `database`: the leader behaves as if its ledger were in that database (`Leader`'s `in_database`)."""
     mutant: str = ""
-    """A planted bug (`simulations.mutants.catalog`), for judging the harness."""
+    """Name of a deliberate bug to inject (`simulations.mutants.catalog`), to test the oracles."""
 
 
 class Fault(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
-    """One fault: what, when, for how long, whom it hits."""
+    """One injected fault: its kind, start time, duration and target."""
 
     kind: str
     at_ns: int = 0
     for_ns: int = 0
     who: str = ""
-    """A participant or coordinator; "" for what hits everybody."""
+    """The target participant or coordinator, or "" for a cluster-wide fault."""
     other: str = ""
-    """The other end of a channel."""
+    """The other end of a channel. Some kinds of fault use it to select a variant."""
     rate: int = 0
-    """Chances in 1,000, where the fault is a likelihood."""
+    """Probability in thousandths, for probabilistic faults."""
     point: str = ""
-    """For faults at a point of the protocol: its name."""
+    """The failpoint that triggers the fault, if any."""
     nth: int = 1
-    """At which passing of the point."""
+    """Which hit of the failpoint triggers it, counting from 1."""
 
 
 class UserTest(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
-    """The users' test that has the agents of a run."""
+    """Identifies the user's test that defines the agents of a run."""
 
     test: str
-    """``file::test`` as pytest names it, from the folder above the one that holds the replay file; "" if it was no test."""
+    """The pytest id (`file::test`), relative to the parent of the replay file's folder, or "" outside a test."""
     command: str = ""
     """The command that was run, if it was not pytest."""
     call: int = 1
@@ -306,13 +308,13 @@ class Run(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     invariant: str = ""
     """The invariant that it broke when it was stored; "" for a run that must pass."""
     note: str = ""
-    """For people: the bug that it found."""
+    """A description of the bug that the run found."""
     build: str = ""
     """Digest of the code that stored it (`simulations.build`); "" if it does not matter."""
     digest: str = ""
     """Digest over the run's events when it was stored; "" if it does not matter."""
     user: UserTest | None = None
-    """The users' test with the agents; None: the workload has them."""
+    """The user's test that defines the agents, or None for a built-in workload."""
 
 
 class _Head(msgspec.Struct):
@@ -320,12 +322,12 @@ class _Head(msgspec.Struct):
 
 
 def encode_run(run: Run) -> bytes:
-    """As it is stored."""
+    """Serialize a run as a replay file."""
     return msgspec.json.format(msgspec.json.encode(run), indent=1) + b"\n"
 
 
 def decode_run(data: bytes) -> Run:
-    """From a file.
+    """Parse and validate a replay file.
 
     Raises:
         ValueError: Not a replay file of this format, or its options are impossible.
@@ -333,9 +335,9 @@ def decode_run(data: bytes) -> Run:
     try:
         data = decode_text("its text", data).encode()
         # Read first, so that the message for a later format names the format, and not some strange field.
-        found = msgspec.json.decode(data, type=_Head).format
-        if found != FORMAT:
-            raise ValueError(f"replay file of format {found}; this build reads {FORMAT}")
+        version = msgspec.json.decode(data, type=_Head).format
+        if version != FORMAT:
+            raise ValueError(f"replay file of format {version}; this build reads {FORMAT}")
         run = msgspec.json.decode(data, type=Run)
     except (msgspec.MsgspecError, ConfigError, RecursionError) as error:
         raise ValueError(f"not a replay file: {error}") from None
@@ -347,7 +349,7 @@ def check_run(run: Run) -> None:
     """Check the options and faults of a run.
 
     Raises:
-        ValueError: A value is out of its bounds, or names nothing.
+        ValueError: A value is out of range, or a name is unknown.
     """
     from simulations.faults.injection import KINDS
     from simulations.faults.operators.asking import ENTRY_POINTS
@@ -367,28 +369,30 @@ def check_run(run: Run) -> None:
     for name, (low, high) in BOUNDS.items():
         _between(name, getattr(options, name), low, high)
     for index, fault in enumerate(run.faults):
-        what = f"fault {index + 1}"
-        _known(f"kind of {what}", fault.kind, tuple(KINDS))
+        label = f"fault {index + 1}"
+        _known(f"kind of {label}", fault.kind, tuple(KINDS))
         if fault.point or fault.kind == "crash-at":
             points = (*POINTS, *SEALED_POINTS, *RECOVERY_POINTS, *OUTSIDE_POINTS, *TURN_POINTS)
-            _known(f"point of {what}", fault.point, (*points, *ENTRY_POINTS) if fault.kind == "ask" else points)
+            _known(f"point of {label}", fault.point, (*points, *ENTRY_POINTS) if fault.kind == "ask" else points)
         for name in ("at_ns", "for_ns"):
-            _between(f"{name} of {what}", getattr(fault, name), 0, LENGTH_MAX_NS)
-        _between(f"rate of {what}", fault.rate, 0, 1_000_000)
-        _between(f"nth of {what}", fault.nth, 1, 1_000_000_000)
+            _between(f"{name} of {label}", getattr(fault, name), 0, LENGTH_MAX_NS)
+        _between(f"rate of {label}", fault.rate, 0, 1_000_000)
+        _between(f"nth of {label}", fault.nth, 1, 1_000_000_000)
         for who in (fault.who, fault.other):
             number = who[1:]
             if who[:1] in {"p", "c"} and number.isdecimal():
-                most = options.nodes + options.spares if who[0] == "p" else options.coordinators
-                if not 1 <= int(number[:9]) <= most:
-                    raise ValueError(f"{what} hits {who}, which this world does not have")
+                highest = options.nodes + options.spares if who[0] == "p" else options.coordinators
+                if not 1 <= int(number[:9]) <= highest:
+                    raise ValueError(f"{label} targets {who}, which is not in this cluster")
 
 
-def _known(what: str, given: str, known: Sequence[str]) -> None:
-    if given not in known:
-        raise ValueError(f"{what}: there is no {given[:80]!r}; there are {', '.join(filter(None, known))}")
+def _known(label: str, value: str, choices: Sequence[str]) -> None:
+    if value not in choices:
+        raise ValueError(f"{label}: unknown value {value[:80]!r}; choose from {', '.join(filter(None, choices))}")
 
 
-def _between(what: str, given: int, low: int, high: int) -> None:
-    if not low <= given <= high:
-        raise ValueError(f"{what} is {given if abs(given) < 10**30 else 'a huge number'}; it has to be {low} to {high}")
+def _between(label: str, value: int, low: int, high: int) -> None:
+    if not low <= value <= high:
+        raise ValueError(
+            f"{label} is {value if abs(value) < 10**30 else 'a huge number'}; it has to be {low} to {high}"
+        )

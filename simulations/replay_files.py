@@ -1,6 +1,7 @@
-"""Reads replay files and traces for commands, and says what is wrong or out of date in one.
+"""Reads and writes the replay data of the `simulate` commands, and warns when a file is out of date.
 
-The first line of a trace has options and faults, the last one has the digest. The lines between them are for people.
+A trace can be replayed too: its first line holds the options and faults, and its last line the event digest. The lines
+in between are only for reading.
 """
 
 from __future__ import annotations
@@ -31,14 +32,14 @@ _TAIL: Final = 256
 
 
 def load(file: Path) -> Run:
-    """Read a replay file or a trace, and say on the error stream if this build is not the one that wrote it.
+    """Read a replay file or trace, and warn on stderr if a different build wrote it.
 
     Raises:
         Failure: There is no such file.
         click.BadParameter: The file is neither a replay file nor a trace.
     """
     try:
-        what = read(file)
+        spec = read(file)
     except FileNotFoundError:
         raise Failure(Exit.NOT_FOUND, f"{file}: there is no such file", "`run --save FILE` makes one") from None
     except IsADirectoryError:
@@ -49,13 +50,13 @@ def load(file: Path) -> Run:
         raise click.BadParameter(
             f"{file} is neither a replay file (run --save) nor a trace (run --trace): {error}", param_hint="FILE"
         ) from None
-    if what.build and what.build != build_digest():
+    if spec.build and spec.build != build_digest():
         click.echo(
-            f"{file} was written by another build of Cleancut ({what.build}, this is {build_digest()}): "
-            f"the same run may have other events now",
+            f"{file} was written by another build of Cleancut ({spec.build}, this is {build_digest()}): "
+            f"the replay may produce different events",
             err=True,
         )
-    return what
+    return spec
 
 
 def read(file: Path) -> Run:
@@ -66,15 +67,15 @@ def read(file: Path) -> Run:
         ValueError: The file is neither a replay file nor a trace.
     """
     data, digest = _read(file)
-    what = decode_run(data)
-    return msgspec.structs.replace(what, digest=digest) if digest else what
+    spec = decode_run(data)
+    return msgspec.structs.replace(spec, digest=digest) if digest else spec
 
 
 def _read(file: Path) -> tuple[bytes, str]:
     with file.open("rb") as opened:
         first = opened.readline(BYTES_MAX + 1)
         if first.startswith((codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-            click.echo(f"{file} has a byte order mark, so an editor has saved it: it is read all the same", err=True)
+            click.echo(f"{file} has a byte order mark (probably from an editor); reading it anyway", err=True)
             first = first.removeprefix(codecs.BOM_UTF8)
         if not first.startswith(RUN_LINE.encode()):
             data = first + opened.read(BYTES_MAX + 1 - len(first))
@@ -90,26 +91,26 @@ def _read(file: Path) -> tuple[bytes, str]:
         return first.removeprefix(RUN_LINE.encode()), digest
 
 
-def begin_trace(file: TextIO, what: Run) -> None:
-    """The first line of a trace."""
-    file.write(f"{RUN_LINE}{msgspec.json.encode(what).decode()}\n")
+def begin_trace(file: TextIO, spec: Run) -> None:
+    """Write the first line of a trace."""
+    file.write(f"{RUN_LINE}{msgspec.json.encode(spec).decode()}\n")
 
 
 def end_trace(file: TextIO, outcome: Outcome) -> None:
-    """The last line of a trace."""
+    """Write the last line of a trace."""
     file.write(f"{DIGEST_LINE}{outcome.digest}\n")
 
 
-def compare(name: str, what: Run, outcome: Outcome) -> None:
-    """Say on the error stream if the run differs from the run that was stored."""
-    if what.digest and what.digest != outcome.digest:
+def compare(name: str, spec: Run, outcome: Outcome) -> None:
+    """Warn on stderr if a replay's events differ from the saved run's."""
+    if spec.digest and spec.digest != outcome.digest:
         click.echo(
-            f"{name} is of another build, or its agents have changed: the same run has other events now", err=True
+            f"{name} is from another build, or its agents have changed: the replay produced different events", err=True
         )
 
 
-def stored(what: Run, outcome: Outcome) -> Run:
-    """A run as it is stored after it was carried out: with its outcome."""
+def stored(spec: Run, outcome: Outcome) -> Run:
+    """Return the run annotated with its outcome and this build, ready to be saved."""
     return msgspec.structs.replace(
-        what, invariant=outcome.invariant, note=outcome.text[:300], build=build_digest(), digest=outcome.digest
+        spec, invariant=outcome.invariant, note=outcome.text[:300], build=build_digest(), digest=outcome.digest
     )

@@ -1,10 +1,9 @@
-"""Carries out one run.
+"""Executes one simulated run, which has three phases in virtual time.
 
-A run has three phases, in virtual time:
-  1. Faults, for `Options.faults_ns`. Every manifest is judged when it becomes visible. Liveness is not demanded yet.
-  2. Healed: all faults have ended. All participants must become members, each open epoch must end (L1), and new ones must commit
-     (L2, L3).
-  3. Quiet: agents begin no new work, and all messages that are on their way arrive. Then one more epoch is judged.
+* Faults: they are injected for `Options.faults_ns`. Oracles check safety, but not liveness.
+* Healed: all faults have ended. All participants must rejoin, open epochs must end and new ones must commit (invariants
+  L1 to L3).
+* Quiescent: agents start no new work and all messages are delivered. Then one more epoch is checked.
 """
 
 from __future__ import annotations
@@ -51,9 +50,9 @@ SAFETY: Final = "safety"
 LIVENESS: Final = "liveness"
 CRASH: Final = "crash"
 NAMESAKE: Final = 1 << 40
-"""Bit in which the seed of a cluster of the same name differs."""
+"""The seed bit that is flipped for a second cluster with the same name."""
 COLLECT_EVERY: Final = 1_000_000
-"""New containers after which Python collects garbage: some hundred megabytes. Most runs keep fewer."""
+"""Garbage collection threshold in new containers: a few hundred megabytes, which most runs never reach."""
 
 
 @dataclass(kw_only=True)
@@ -62,7 +61,7 @@ class Outcome:
 
     seed: int
     kind: str = ""
-    """``safety``, ``liveness``, ``crash`` (an exception of the product or of the simulator); "" if all is well."""
+    """`safety`, `liveness`, `crash` (an unexpected exception), or "" if the run passed."""
     invariant: str = ""
     text: str = ""
     digest: str = ""
@@ -77,7 +76,7 @@ class Outcome:
     probes: dict[str, int] = field(default_factory=dict)
     fired: dict[str, int] = field(default_factory=dict)
     last: list[str] = field(default_factory=list)
-    """The last events in words, of a failed run."""
+    """The last trace lines of a failed run."""
 
     @property
     def ok(self) -> bool:
@@ -86,44 +85,44 @@ class Outcome:
 
 
 def run(
-    what: Run,
+    spec: Run,
     *,
     trace_file: TextIO | None = None,
     recorder: Recorder | None = None,
     make_workload: MakeWorkload = workload_of,
 ) -> Outcome:
-    """Carry out a run. What it finds is in the outcome, never an exception.
+    """Execute a run. Failures are reported in the outcome and never raised.
 
     Args:
-        what: Options and faults.
-        trace_file: Gets every event in words.
-        recorder: Records the instants for a picture; in place of `trace_file`.
+        spec: Options and faults.
+        trace_file: Receives one line per event.
+        recorder: Records events for a diagram, instead of `trace_file`.
         make_workload: Makes the workload from options and targets. Default: the one that the options name.
     """
     with calm_collector():
-        return _run(what, Trace(trace_file) if recorder is None else recorder, recorder, make_workload)
+        return _run(spec, Trace(trace_file) if recorder is None else recorder, recorder, make_workload)
 
 
-def _run(what: Run, trace: Trace, recorder: Recorder | None, make_workload: MakeWorkload) -> Outcome:
-    outcome = Outcome(seed=what.options.seed)
+def _run(spec: Run, trace: Trace, recorder: Recorder | None, make_workload: MakeWorkload) -> Outcome:
+    outcome = Outcome(seed=spec.options.seed)
     cluster: SimulatedCluster | None = None
     injector: Injector | None = None
     try:
-        with planted(what.options.mutant):
-            cluster = SimulatedCluster(what.options, trace, make_workload)
+        with planted(spec.options.mutant):
+            cluster = SimulatedCluster(spec.options, trace, make_workload)
             with cluster.surroundings():
                 if recorder is not None:
                     recorder.attach(cluster)
                 injector = Injector(cluster)
-                _phases(cluster, injector, what)
+                _phases(cluster, injector, spec)
             for forked in cluster.forks:
-                _run_fork(what, forked, cluster, trace, make_workload)
-            if what.options.namesake:
-                _run_namesake(what, cluster, trace, make_workload)
-            if what.options.reader:
-                read_beside_writer(what.options.seed, trace, cluster.probes)
-            if what.options.transports:
-                carry_frames(what.options.seed, trace, cluster.probes, broker=what.options.broker)
+                _run_fork(spec, forked, cluster, trace, make_workload)
+            if spec.options.namesake:
+                _run_namesake(spec, cluster, trace, make_workload)
+            if spec.options.reader:
+                read_beside_writer(spec.options.seed, trace, cluster.probes)
+            if spec.options.transports:
+                carry_frames(spec.options.seed, trace, cluster.probes, broker=spec.options.broker)
     except Violation as violation:
         outcome.kind, outcome.invariant, outcome.text = violation.kind, violation.invariant, violation.text
     except StepsExhausted as error:
@@ -145,8 +144,8 @@ def _run(what: Run, trace: Trace, recorder: Recorder | None, make_workload: Make
     return outcome
 
 
-def _run_fork(what: Run, forked: Forked, original: SimulatedCluster, trace: Trace, make_workload: MakeWorkload) -> None:
-    options = options_of_fork(what.options)
+def _run_fork(spec: Run, forked: Forked, original: SimulatedCluster, trace: Trace, make_workload: MakeWorkload) -> None:
+    options = options_of_fork(spec.options)
     trace.note(original.world.now, "fork", "Begins", options, b"%d" % forked.fork.epoch)
     cluster = SimulatedCluster(options, trace, make_workload, forked)
     cluster.workload.names = original.workload.names
@@ -160,18 +159,18 @@ def _run_fork(what: Run, forked: Forked, original: SimulatedCluster, trace: Trac
         cluster.workload.close()
 
 
-def _run_namesake(what: Run, first: SimulatedCluster, trace: Trace, make_workload: MakeWorkload) -> None:
-    """Another cluster of the same name, with customers who give the same tokens, at the same bank; nothing goes wrong in it."""
+def _run_namesake(spec: Run, first: SimulatedCluster, trace: Trace, make_workload: MakeWorkload) -> None:
+    """Run a second, fault-free cluster with the same name, idempotency keys and bank, to detect id collisions."""
     options = msgspec.structs.replace(
-        options_of_fork(what.options), seed=what.options.seed ^ NAMESAKE, losses=False, namesake=False
+        options_of_fork(spec.options), seed=spec.options.seed ^ NAMESAKE, losses=False, namesake=False
     )
-    what = msgspec.structs.replace(what, options=options, faults=[])
+    spec = msgspec.structs.replace(spec, options=options, faults=[])
     trace.note(first.world.now, "namesake", "Begins", options)
-    cluster = SimulatedCluster(what.options, trace, make_workload)
+    cluster = SimulatedCluster(spec.options, trace, make_workload)
     cluster.workload.beside(first.workload)
     try:
         with cluster.surroundings():
-            _phases(cluster, Injector(cluster), what)
+            _phases(cluster, Injector(cluster), spec)
             first.probes.hit("namesake.run")
     finally:
         cluster.workload.close()
@@ -179,10 +178,10 @@ def _run_namesake(what: Run, first: SimulatedCluster, trace: Trace, make_workloa
 
 @contextmanager
 def calm_collector() -> Iterator[None]:
-    """Collect garbage only once, after the run: a run keeps nearly all objects that it makes, in one world full of cycles.
+    """Defer Python's garbage collection until after a run, which keeps almost all of its objects alive anyway.
 
-    In between only a run that makes very many objects is searched. Afterwards only objects that are younger than the run are
-    searched, not the modules.
+    Only a very large run triggers a collection earlier. The final one scans just the young generations, and so skips
+    the imported modules.
     """
     thresholds = gc.get_threshold()
     gc.set_threshold(COLLECT_EVERY, 20, 100)
@@ -193,10 +192,10 @@ def calm_collector() -> Iterator[None]:
         gc.set_threshold(*thresholds)
 
 
-def _phases(cluster: SimulatedCluster, injector: Injector, what: Run) -> None:
+def _phases(cluster: SimulatedCluster, injector: Injector, spec: Run) -> None:
     cluster.boot()
-    injector.inject(what.faults)
-    cluster.world.run(what.options.faults_ns)
+    injector.inject(spec.faults)
+    cluster.world.run(spec.options.faults_ns)
     cluster.heal()
     cluster.workload.healed(cluster)
     demand_all_members(cluster)
@@ -205,31 +204,31 @@ def _phases(cluster: SimulatedCluster, injector: Injector, what: Run) -> None:
         return
     demand_ends(cluster)
     if commits_at_work(cluster):
-        # Where agents come to rest, one more commit is demanded after that.
+        # A workload that becomes idle needs only one commit here, because another is required below.
         demand_commits(cluster, 1 if cluster.workload.comes_to_rest else 2)
     if cluster.api is not None:
         cluster.api.demand_answers()
     cluster.workload.demand(cluster)
     cluster.workload.switch.on = False
     if cluster.workload.comes_to_rest:
-        # A participant may have been found lost only after the faults had ended. Messages that wait for its agents are on their way, too.
+        # A participant may be declared lost after the faults end. It must rejoin before its messages can arrive.
         demand_all_members(cluster)
         demand_quiet(cluster)
         demand_commits(cluster, 1)
-        if what.options.policy != "periodic":
+        if spec.options.policy != "periodic":
             demand_no_epochs(cluster)
     demand_answers(cluster)
     if cluster.api is not None:
         cluster.api.onlooker.demand_views()
     cluster.oracles.collection.judge_end()
-    if what.options.history:
+    if spec.options.history:
         cluster.oracles.turns.judge_end()
     demand_nothing_left(cluster)
     check_rot(cluster)
     cluster.oracles.history.check_replicas()
     cluster.oracles.history.check_forsaken()
     cluster.workload.judge_end(cluster)
-    if what.options.offline:
+    if spec.options.offline:
         # Imported here, because few runs need the tools, and they load the library for encryption.
         from simulations.oracles.stored.offline import check_offline
 

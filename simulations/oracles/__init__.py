@@ -1,1 +1,1 @@
-"""The judges: one file for each kind of invariant. They compare the product's state with the ghost log."""
+"""Oracles check the invariants of a simulated run against an independent record of what really happened."""

@@ -1,4 +1,8 @@
-"""I43: a leader never takes a participant for silent while it hears its watchdog, and it still finds one that is frozen."""
+"""Checks failure detection for participants with a blocked event loop (invariant I43).
+
+A watchdog process sends heartbeats on behalf of a blocked participant. The leader must not time the participant out
+while these arrive, but it must still detect a process that is frozen together with its watchdog.
+"""
 
 from __future__ import annotations
 
@@ -15,26 +19,26 @@ if TYPE_CHECKING:
     from simulations.cluster.participant import ParticipantLife
 
 FOUND_NS: Final = 9 * SECOND
-"""A leader that stays at work finds a frozen process in this time: the longest lease, the time to dial again, and a look."""
+"""Time for a stable leader to detect a frozen process: the longest lease, a reconnect and one poll."""
 _HEARS_NS: Final = 500 * MS
-"""A leader hears a watchdog if it has done so for this long, with no gap of this length."""
+"""Heartbeats count as steady once they have arrived for this long without a gap of this length."""
 _LOOK_NS: Final = 100 * MS
 _NOT_BY_TIME: Final = ("nothing listens", "another process", "its disk")
-"""Causes of a loss that other faults bring about, whatever a watchdog says."""
+"""Failure causes other than a timeout. They are valid even while heartbeats arrive."""
 
 
 class BusyOracle:
-    """Compares what watchdogs have told leaders with whom these propose as lost."""
+    """Compares the watchdog heartbeats that a leader receives with the sessions that it declares lost."""
 
     def __init__(self, cluster: SimulatedCluster) -> None:
         self._cluster = cluster
         self._random = stream(cluster.options.seed, "busy oracle")
         self._heard: dict[tuple[CoordinatorLife, int], tuple[int, int]] = {}
-        """Leader and session -> since when it hears the watchdog, and when it did last."""
+        """(leader, session) -> times of the first and latest heartbeat in the current unbroken series."""
         self._accused: set[tuple[CoordinatorLife, int]] = set()
 
     def told(self, leader: CoordinatorLife, session: int) -> None:
-        """A watchdog's word has reached a leader."""
+        """Record that a watchdog heartbeat reached a leader."""
         now = self._cluster.world.now
         since, last = self._heard.get((leader, session), (now, now))
         self._heard[leader, session] = since if now - last < _HEARS_NS else now, now
@@ -42,7 +46,7 @@ class BusyOracle:
             self._cluster.probes.hit("busy.beyond_its_lease")
 
     def proposed(self, leader: CoordinatorLife, text: str) -> None:
-        """A leader proposes a command, perhaps not for the first time."""
+        """Check a proposed ledger command. Only the first `mark-lost` for a session is checked."""
         if '"mark-lost"' not in text:
             return
         command, now = json.loads(text), self._cluster.world.now
@@ -52,21 +56,23 @@ class BusyOracle:
         self._accused.add(key)
         since, last = self._heard.get(key, (now, now))
         if now - last < _HEARS_NS < now - since and not any(words in command["cause"] for words in _NOT_BY_TIME):
-            raise Violation("I43", f"{leader.name} ends session {key[1]}, whose watchdog it hears: {command['cause']}")
+            raise Violation("I43", f"{leader.name} ends session {key[1]}, despite its watchdog: {command['cause']}")
 
     def frozen(self, life: ParticipantLife, session: int) -> None:
-        """A process that was busy is stopped from now on."""
+        """Start the detection deadline for a blocked process that has just been frozen."""
         leader = self._cluster.log.leader
         if leader is not None and session:
             self._look(life, session, leader, leader.leads_in, self._cluster.world.now + FOUND_NS)
 
-    def _look(self, life: ParticipantLife, session: int, leader: CoordinatorLife, term: int | None, end: int) -> None:
+    def _look(
+        self, life: ParticipantLife, session: int, leader: CoordinatorLife, term: int | None, deadline: int
+    ) -> None:
         cluster = self._cluster
         record = leader.ledger.participants.by_session(session)
-        at_work = leader.alive and leader.asleep is None and leader.machine.leading and leader.leads_in == term
+        still_leading = leader.alive and leader.asleep is None and leader.machine.leading and leader.leads_in == term
         if (leader, session) in self._accused:
             cluster.probes.hit("busy.frozen_found")
-        elif at_work and life.asleep is not None and record is not None and record.live:
-            if cluster.world.now >= end:
+        elif still_leading and life.asleep is not None and record is not None and record.live:
+            if cluster.world.now >= deadline:
                 raise LivenessViolation("I43", f"{leader.name} has not found that {life.name} is frozen")
-            cluster.world.after(_LOOK_NS, self._random, self._look, life, session, leader, term, end)
+            cluster.world.after(_LOOK_NS, self._random, self._look, life, session, leader, term, deadline)

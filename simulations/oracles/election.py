@@ -1,6 +1,7 @@
-"""I80 and I81: where the ledger is in a database, one coordinator leads at a time, and replicas have only what is committed.
+"""Checks leader election when the coordinators' ledger is in a database.
 
-This judge sits at the server. It sees each write that counts, and who has sent it.
+Only one coordinator leads at a time (invariant I80), and replicas apply only committed entries (I81). The oracle runs
+in the simulated database server, where it sees each successful write and its sender.
 """
 
 from __future__ import annotations
@@ -16,46 +17,49 @@ if TYPE_CHECKING:
     from simulations.cluster.one_url import RowLog
 
 LONELY_NS: Final = 30 * SECOND
-"""A leader that is cut off from two other workers has given way after so long."""
+"""Time within which a leader must step down when it is partitioned from at least two other workers."""
 _WAKING_NS: Final = 10 * MS
 
 
 class ElectionOracle:
-    """Its methods raise `Violation`. `apart` is the run's number of entries between two dumps."""
+    """Checks ledger writes and raises `Violation`. `apart` is the number of entries between two ledger snapshots."""
 
     def __init__(self, log: RowLog, apart: int) -> None:
         self._log = log
         self._rows_max = 2 * (apart + LEDGER_ROWS_AT_ONCE_MAX)
         self._reached_at = 0
         self.dumps: dict[str, int] = {}
-        """A dump -> the number of entries that were committed before it."""
+        """Ledger snapshot -> number of entries committed before it."""
 
-    def written(self, by: CoordinatorLife, before: dict[str, Any], values: dict[str, Any]) -> None:
-        """A write has counted. The log does not have its entries yet."""
+    def written(self, writer: CoordinatorLife, before: dict[str, Any], values: dict[str, Any]) -> None:
+        """Check a successful write, before its entries are appended to the log."""
         log, term = self._log, values["term"]
-        if term < before["term"] or (term == before["term"] and by is not log.leader):
-            raise Violation("I80", f"{by.name} writes in term {term}; {before['holder']} has term {before['term']}")
+        if term < before["term"] or (term == before["term"] and writer is not log.leader):
+            raise Violation("I80", f"{writer.name} writes in term {term}; {before['holder']} has term {before['term']}")
         for other in log.lives.values():
-            if other is not by and other.alive and other.asleep is None and other.machine.leading:
-                # One that has just woken gets the moment that its timers need.
+            if other is not writer and other.alive and other.asleep is None and other.machine.leading:
+                # A former leader that has just been unfrozen needs a moment for its timers to fire.
                 other.later(_WAKING_NS, self._has_stopped, other, other.leads_in, term)
-        if by.place not in by.cluster.fleet.cut_off or len(by.cluster.participants) - len(by.cluster.absent) < 3:
-            self._reached_at = by.world.now
-        elif by.world.now - self._reached_at > LONELY_NS:
-            raise LivenessViolation("I80", f"{by.name} keeps the lease, and no other worker reaches it")
+        if (
+            writer.place not in writer.cluster.fleet.cut_off
+            or len(writer.cluster.participants) - len(writer.cluster.absent) < 3
+        ):
+            self._reached_at = writer.world.now
+        elif writer.world.now - self._reached_at > LONELY_NS:
+            raise LivenessViolation("I80", f"{writer.name} keeps the lease, and no other worker reaches it")
         if values["old_last"] != len(log.entries):
-            raise Violation("I81", f"{by.name} writes after entry {values['old_last']} of {len(log.entries)}")
+            raise Violation("I81", f"{writer.name} writes after entry {values['old_last']} of {len(log.entries)}")
         if values["dump"] is not None:
             self.dumps[values["dump"]] = len(log.entries)
         if len(log.tables.commands) > self._rows_max:
             raise Violation("I81", f"the database keeps {len(log.tables.commands)} entries of the ledger")
 
     @staticmethod
-    def _has_stopped(life: CoordinatorLife, own: int | None, term: int) -> None:
-        if life.machine.leading and life.leads_in == own:
-            raise Violation("I80", f"{life.name} still leads in term {own}, and term {term} has begun")
+    def _has_stopped(life: CoordinatorLife, own_term: int | None, term: int) -> None:
+        if life.machine.leading and life.leads_in == own_term:
+            raise Violation("I80", f"{life.name} still leads in term {own_term}, and term {term} has begun")
 
     def applies(self, life: CoordinatorLife, entry: str) -> None:
-        """A replica has applied its next entry."""
+        """Check that the entry that a replica applied is the next committed one."""
         if self._log.entries[life.applied : life.applied + 1] != [entry]:
-            raise Violation("I81", f"{life.name} applies as entry {life.applied + 1} what is not committed as that")
+            raise Violation("I81", f"{life.name} applied an uncommitted entry at index {life.applied + 1}")

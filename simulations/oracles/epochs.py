@@ -1,7 +1,10 @@
-"""I9, I10, I11, I19, I20, I21: all coordinators and participants see one history of epochs.
+"""Checks that all coordinators and participants agree on one history of epochs (I9 to I11, I19 to I21).
 
-This judge is told of every entry that a replica applies, and of every manifest that becomes visible. The first replica that applies an entry
-writes the history, and the others must agree with it.
+An epoch is started, then either aborted, or sealed (its manifest's digest is fixed) and committed. A sealed epoch whose
+manifest cannot be written is abandoned by the `forsake` command. Each rollback starts a new incarnation.
+
+The oracle sees every ledger entry that a replica applies and every manifest that becomes visible. The first replica to
+apply an entry defines the history, and the others must agree.
 """
 
 from __future__ import annotations
@@ -31,11 +34,11 @@ _MAY_FOLLOW: Final = {
     "aborted": ("aborted",),
 }
 DIGEST_EVERY: Final = 64
-"""Entries between two comparisons of the replicas. To dump a ledger takes longer than to apply an entry."""
+"""Entries between replica comparisons. Serializing a ledger is much slower than applying an entry."""
 
 
 class EpochHistory:
-    """The history, as the log has it."""
+    """The history of epochs according to the replicated log."""
 
     def __init__(self, cluster: SimulatedCluster) -> None:
         self._cluster = cluster
@@ -44,18 +47,18 @@ class EpochHistory:
         """Term of the newest leader whose first entry is applied."""
         self.incarnation = 1
         self.leaps = False
-        """A ledger was made anew, so the next incarnation may have any higher number."""
+        """The ledger was rebuilt, so the next incarnation may skip numbers."""
         self.states: dict[int, str] = {}
         self.started: dict[int, StartedWith] = {}
         self.started_at: dict[int, int] = {}
         self.heard: dict[int, set[str]] = {}
-        """Epoch -> coordinators that were there when it started. Others have to ask a wall clock how old it is."""
+        """Epoch -> coordinators that were running when it started. Others need a wall clock to know its age."""
         self.ended_at: dict[int, int] = {}
         self.manifests: dict[int, bytes] = {}
         self.sealed: dict[int, str] = {}
         self.committed = 0
         self.recoverable = 0
-        """Incarnation -> newest epoch that it has committed, or from which it began."""
+        """The newest epoch that the current incarnation has committed or started from."""
         self.given_up: dict[int, None] = {}
         """Committed epochs that a rollback has undone."""
         self.forsaken: dict[int, None] = {}
@@ -68,21 +71,21 @@ class EpochHistory:
         self._results: dict[int, dict[str, Any]] = {}
 
     def notes_lost(self, coordinator: str, notes: set[str]) -> None:
-        """A coordinator has died while it wrote these notes of when things happened. It has only its wall clock for them."""
+        """Record that a coordinator crashed while saving these event times, so it must fall back on its wall clock."""
         for epoch, names in self.heard.items():
             if epoch_started(epoch) in notes:
                 names.discard(coordinator)
 
     def entry_applied(self, coordinator: CoordinatorLife, command: dict[str, Any], result: dict[str, Any]) -> None:
-        """A replica has applied the entry `coordinator.applied`."""
+        """Check and record the entry at index `coordinator.applied`, which a replica has just applied."""
         index = coordinator.applied
         known = self._results.setdefault(index, result)
         if known is not result and known != result:
             raise Violation("I21", f"entry {index} gave {known} at one replica and {result} at {coordinator.name}")
         if index % DIGEST_EVERY == 0:
-            found = coordinator.ledger.digest()
-            before = self._digests.setdefault(index, found)
-            if before != found:
+            ledger_digest = coordinator.ledger.digest()
+            before = self._digests.setdefault(index, ledger_digest)
+            if before != ledger_digest:
                 raise Violation("I21", f"replicas differ after entry {index}")
         if command["kind"] == "start" and result["ok"] and index > coordinator.found:
             self.heard.setdefault(int(result["epoch"]), set()).add(coordinator.name)
@@ -122,17 +125,20 @@ class EpochHistory:
             self._epoch_changed(coordinator, int(number))
 
     def recovered(self, ledger: Ledger, *, must_go_on: bool) -> None:
-        """`cleancut recover` has made this ledger. With `must_go_on`, all were members, and only the coordinators' data was lost.
+        """Check a ledger that `cleancut recover` rebuilt.
+
+        `must_go_on` means that all participants were members and only coordinator data was lost, so a cluster with turn
+        logs needs no rollback.
 
         Raises:
             Violation: P12, I31.
         """
         cluster = self._cluster
         if ledger.lineage.recovery_epoch != self.recoverable:
-            raise Violation("P12", f"it goes on from epoch {ledger.lineage.recovery_epoch}, and not {self.recoverable}")
+            raise Violation("P12", f"recovery uses epoch {ledger.lineage.recovery_epoch} instead of {self.recoverable}")
         if must_go_on and cluster.options.turns and ledger.state.incarnation != self.incarnation:
-            raise Violation("I31", "`cleancut recover` takes everybody back, although all logs are whole")
-        for number in [number for number, how in self.states.items() if how == "started"]:
+            raise Violation("I31", "`cleancut recover` rolls the cluster back although all logs are intact")
+        for number in [number for number, state in self.states.items() if state == "started"]:
             self.states[number], self.ended_at[number] = "aborted", cluster.world.now
         self.leaps = True
         cluster.ghost.turns.may_go_back |= not must_go_on
@@ -150,7 +156,7 @@ class EpochHistory:
         if epoch in self.given_up:
             raise Violation("I31", f"incarnation {incarnation} goes back to epoch {epoch}, which was given up before")
         after = [number for number, state in self.states.items() if number > epoch and state == "committed"]
-        passed_over = [number for number in after if number <= newest and number not in self.given_up]
+        skipped = [number for number in after if number <= newest and number not in self.given_up]
         self.given_up.update(dict.fromkeys(after))
         if epoch == newest or self._cluster.operator.has_named(epoch, cause):
             return
@@ -159,28 +165,28 @@ class EpochHistory:
                 "I31",
                 f"incarnation {incarnation} goes back to epoch {epoch}, against the policy; {newest} is committed",
             )
-        if epoch > newest or not all(was_spoiled(self._cluster, number) for number in passed_over):
+        if epoch > newest or not all(was_spoiled(self._cluster, number) for number in skipped):
             raise Violation("I31", f"incarnation {incarnation} goes back to epoch {epoch}; {newest} is committed")
         self._cluster.probes.hit("restore.older_epoch")
 
     def _forsaken(self, coordinator: CoordinatorLife, number: int) -> None:
-        """A sealed epoch ends without a manifest. The store must have a tombstone for it, durably."""
+        """Check that an abandoned epoch was sealed and has a durable tombstone in place of its manifest."""
         record = coordinator.ledger.epochs.get(number)
         if self.states.get(number) != "sealed" or record is None or record.state != "aborted":
             raise Violation("I11", f"epoch {number} is {self.states.get(number)} and forsaken")
         store, key = self._cluster.store, manifest_key(number)
         if key not in store.spoiled.meant:
-            there = store.durable(key)
+            stored = store.durable(key)
             if number in self.manifests:
                 raise Violation("I11", f"epoch {number} is forsaken, and its manifest has been visible")
-            if there is None or decode_tombstone(there) is None:
+            if stored is None or decode_tombstone(stored) is None:
                 raise Violation("I12", f"epoch {number} is forsaken, and its manifest can still come")
-        why = record.abort
-        if why is None or not (why.cause and why.phase):
+        abort = record.abort
+        if abort is None or not (abort.cause and abort.phase):
             raise Violation("P4", f"epoch {number} is forsaken without phase and cause")
-        without_cause = why.phase == "manifest" and number not in self._cluster.rotten_reads
-        if without_cause and "forsaken" not in why.cause and not _is_of_later_format(store.durable(key)):
-            raise Violation("P4", f"epoch {number} is forsaken although all that was read is right: {why.cause}")
+        without_cause = abort.phase == "manifest" and number not in self._cluster.rotten_reads
+        if without_cause and "forsaken" not in abort.cause and not _is_of_later_format(store.durable(key)):
+            raise Violation("P4", f"epoch {number} is forsaken although all that was read is right: {abort.cause}")
         self.states[number] = "aborted"
         self.forsaken[number] = None
         self.aborts += 1
@@ -188,12 +194,12 @@ class EpochHistory:
         self._cluster.probes.hit("epoch.forsaken")
 
     def tombstone_visible(self, number: int) -> None:
-        """The epoch's tombstone is in the store."""
+        """Check that a tombstone is written only for a sealed epoch."""
         if self.states.get(number) != "sealed":
             raise Violation("I11", f"the key of epoch {number} is taken; it is {self.states.get(number)}")
 
     def check_forsaken(self) -> None:
-        """At the end: no forsaken epoch has a manifest after all.
+        """At the end of a run, check that no abandoned epoch has a manifest.
 
         Raises:
             Violation: I11.
@@ -204,7 +210,7 @@ class EpochHistory:
                 raise Violation("I11", f"epoch {number} was forsaken and has a manifest")
 
     def check_replicas(self) -> None:
-        """At the end: replicas that have applied the same entries are the same.
+        """At the end of a run, check that replicas at the same log index are identical.
 
         Raises:
             Violation: I21.
@@ -212,8 +218,8 @@ class EpochHistory:
         digests: dict[int, str] = {}
         for coordinator in self._cluster.log.lives.values():
             if coordinator.alive:
-                found = coordinator.ledger.digest()
-                if digests.setdefault(coordinator.applied, found) != found:
+                ledger_digest = coordinator.ledger.digest()
+                if digests.setdefault(coordinator.applied, ledger_digest) != ledger_digest:
                     raise Violation("I21", f"replicas differ after entry {coordinator.applied}")
 
     def _epoch_changed(self, coordinator: CoordinatorLife, number: int) -> None:
@@ -277,7 +283,7 @@ class EpochHistory:
             raise Violation("I12", f"epoch {number} is committed and its manifest would not survive a power cut")
 
     def manifest_visible(self, number: int, data: bytes) -> None:
-        """A manifest has become visible."""
+        """Check that a newly visible manifest is the one that was sealed."""
         if self.manifests.setdefault(number, data) != data:
             raise Violation("I9", f"two manifests of epoch {number}")
         sealed = self.sealed.get(number)
@@ -288,14 +294,14 @@ class EpochHistory:
         if sealed != digest(data):
             raise Violation("I9", f"epoch {number} is sealed with {sealed}, its manifest is {digest(data)}")
 
-    def told(self, name: str, number: int, how: str) -> None:
-        """A participant was told how an epoch ended."""
-        if self.states.get(number) != how:
-            raise Violation("I11", f"{name} hears that epoch {number} is {how}; it is {self.states.get(number)}")
+    def told(self, name: str, number: int, outcome: str) -> None:
+        """Check the epoch outcome that was reported to a participant."""
+        if self.states.get(number) != outcome:
+            raise Violation("I11", f"{name} hears that epoch {number} is {outcome}; it is {self.states.get(number)}")
 
 
 def _is_of_later_format(data: bytes | None) -> bool:
-    """Whether the object's format is a later one: a flipped bit can do that, and the product need not judge such an object."""
+    """Whether an object claims a newer format. A flipped bit can cause this, and it need not be seen as corruption."""
     try:
         decode_manifest(data or b"")
     except UnsupportedVersion:

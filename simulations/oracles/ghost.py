@@ -1,8 +1,13 @@
-"""The ghost log: notes what really happened, without the help of the product.
+"""The ground truth: the simulator's own record of what happened, against which oracles check Cleancut.
 
-A *stream* is a channel within one pair of sessions. For each stream the log has the messages that turns have sent, in order, and how many of
-them have reached mailboxes. It also has vector clocks. At each participant's cut it notes where all of these stand, and the agents' states and
-mailboxes. It reads no sequence number, marker or digest of the product.
+For each stream it holds the messages that turns sent, in order, and how many have reached mailboxes. It keeps its own
+vector clocks. At each participant's cut it captures all of these, plus the agents' states and mailboxes. It uses none
+of Cleancut's sequence numbers, markers or digests.
+
+* A *session* is one registration of a participant's process.
+* A *lineage* is a series of sessions that continue from one turn log, identified by its first session.
+* An *incarnation* is the period between two rollbacks.
+* A *stream* is a channel between two lineages in one incarnation.
 """
 
 from __future__ import annotations
@@ -72,7 +77,9 @@ class Stream:
         """The sender's vector clock at each message. Messages of one moment share it."""
         self.delivered = 0
         self.passed_over: dict[int, None] = {}
-        """Messages that came again and were not delivered, because their agents had had them."""
+        """Indexes of messages that arrived but bypassed the mailbox: duplicate inputs, and messages ahead of their
+        agent.
+        """
 
     def __str__(self) -> str:
         return (
@@ -125,7 +132,7 @@ class GhostCut:
         self.topology = life.version
         self.had = frozenset(life.had)
         self.since = life.kept
-        """The newest epoch that this process knew to be committed, on which this part builds; 0: none."""
+        """The newest committed epoch known to the process, on which this snapshot builds, or 0."""
 
 
 class GhostLife:
@@ -142,18 +149,18 @@ class GhostLife:
         self.incarnation: int = 0
         """Incarnation that its agents are in, or are being restored for."""
         self.had: set[bytes] = set()
-        """Ids of outside input with tokens that its agents have been given."""
+        """Ids of the inputs with idempotency keys that its agents have received."""
         self.opening: int | None = None
-        """Part of the workload's total that its agents had when they were restored; None: they began fresh."""
+        """Its agents' share of the workload's conserved total at restore, or None if they started fresh."""
         self.arrived = 0
-        """Part of the workload's total that suspended agents have brought here since."""
+        """The share of the conserved total that handovers have brought here since."""
         self.resumed = ""
-        """Ticket of the order by which the last of them came."""
+        """Ticket of the latest command to resume agents here."""
         self._obeyed = 0
         """Incarnation of its newest restore order."""
         self.shards = NO_SHARDS
         self.is_restored = False
-        """Its agents are loaded and have not begun."""
+        """Its agents were loaded by a restore."""
         self.version: int = 0
         self.term = 0
         self.routes: dict[str, Stream | None] = {}
@@ -162,7 +169,7 @@ class GhostLife:
         self.hosts: dict[str, str] = {}
         """Agent -> participant, in its topology."""
         self.inherited: list[bytes] = []
-        """Messages that it was given for agents that were not there."""
+        """Unrouted messages that it received from a restore."""
         self.outgoing: dict[str, Stream] = {}
         self.incoming: dict[str, Stream] = {}
         self.outgoing_ever: list[Stream] = []
@@ -171,19 +178,19 @@ class GhostLife:
         self._waited: list[bytes] = []
         """The messages that had no host before the newest topology."""
         self.clock: dict[int, int] = {}
-        """Vector clock: session -> number of its moments that this participant knows."""
+        """Vector clock: lineage -> number of its events that this participant has observed."""
         self.reported: dict[int, str] = {}
         self.ends: dict[int, str] = {}
         """Epoch -> how it ended, as this process was told."""
         self.kept: int = 0
-        """The newest epoch on which its next part builds."""
+        """The epoch on which its next local snapshot builds."""
         self._beginning: Moment | None = None
         self.superseded = False
-        """Another process has continued from the log that this one wrote. What this one still does does not count."""
+        """Another process has taken over its log, so its further actions are ignored."""
 
     @property
     def line(self) -> int:
-        """First session of its line (`simulations.oracles.recovery.turns`). Without a log it is its own."""
+        """The first session of its lineage. Without a turn log, that is its own session."""
         return self._ghost.turns.line(self.session, self.incarnation)
 
     @property
@@ -192,12 +199,12 @@ class GhostLife:
         return int(self._life.machine.incarnation)
 
     def agents_now(self, hosts: Iterable[AgentHost] | None = None) -> dict[str, AgentNow]:
-        """Names of its agents, also of those that are being restored."""
+        """Capture the given agents (by default its loaded ones) and its sleeping agents, by id."""
         forms = self._life.cluster.workload.forms
         return {host.id: agent_now(host, forms.at_cut(host)) for host in self.sleep.hosts(hosts)}
 
     def adopt(self, before: GhostLife, moment: Moment) -> None:
-        """Continue where an earlier process of the line was at a moment."""
+        """Continue from a recovery point of an earlier process in the same lineage."""
         self.incarnation, self.opening, self.kept = before.incarnation, before.opening, before.kept
         self.outgoing_ever, self.incoming_ever = before.outgoing_ever, before.incoming_ever
         self.unrouted, self.clock, self.had = list(moment.unrouted), moment.clock, set(moment.had)
@@ -207,9 +214,10 @@ class GhostLife:
     # --- messages -----------------------------------------------------------------------------------------------------
 
     def sent(self, sends: Sequence[Delivery]) -> None:
-        """Turns have committed, and have sent these messages, in order."""
+        """Record the messages that committed turns sent, in order."""
         if self.superseded:
             return
+        # Copy before changing: earlier messages and recovery points share the old clock.
         clock = self.clock = dict(self.clock)
         line = self.line
         clock[line] = clock.get(line, 0) + 1
@@ -232,7 +240,7 @@ class GhostLife:
         self._ghost.sends += len(sends)
 
     def delivered(self, effect: DeliverToAgents) -> None:
-        """Messages go into mailboxes here, from one participant or from this one itself."""
+        """Check and record messages that enter local mailboxes."""
         if self.superseded:
             return
         deliveries, source = effect.deliveries, effect.source
@@ -242,37 +250,37 @@ class GhostLife:
         stream = self.incoming.get(source)
         if stream is None:
             raise Violation("I22", f"{self.name} takes a message of {source}, with which it shares no channel")
-        got = [data for _, data in deliveries]
-        while got:
+        received = [data for _, data in deliveries]
+        while received:
             self._pass(stream)
-            ahead = min(stream.passed_over, default=stream.delivered + len(got)) - stream.delivered
-            run, got = got[:ahead], got[ahead:]
-            if run != stream.sent[stream.delivered : stream.delivered + len(run)]:
-                self._explain(stream, run)
-            self._came(stream, len(run))
+            ahead = min(stream.passed_over, default=stream.delivered + len(received)) - stream.delivered
+            batch, received = received[:ahead], received[ahead:]
+            if batch != stream.sent[stream.delivered : stream.delivered + len(batch)]:
+                self._explain(stream, batch)
+            self._came(stream, len(batch))
         self._pass(stream)
 
     def passed_over(self, effect: AnnounceRepeated) -> None:
-        """An input came again that its agent has been given already."""
+        """Check and record an input that was skipped as a duplicate."""
         if self.superseded:
             return
         message, data = effect.message
         stream = self.incoming[effect.source] if effect.source else None
         # It may also have come twice in the same frame, or have waited twice for its agent.
         together = self._waited if stream is None else stream.sent[stream.delivered :]
-        if message.id not in self.had and sum(message.id in each for each in together) < 2:
-            raise Violation("I19", f"{self.name} passes over input {message.id.hex()}, which no agent here has had")
+        if message.id not in self.had and sum(message.id in encoded for encoded in together) < 2:
+            raise Violation("I19", f"{self.name} skips input {message.id.hex()}, which is not a duplicate")
         if stream is None:
             return
-        at = stream.delivered
+        index = stream.delivered
         if message.id not in self.had:
-            # The first of the two still has to be delivered. Its bytes differ if it was taken in another incarnation.
-            at += 1 + next(ahead for ahead, each in enumerate(together) if message.id in each)
-        stream.passed_over[self._ahead(stream, data, at)] = None
+            # The first copy has yet to be delivered. Its bytes differ if it was accepted in another incarnation.
+            index += 1 + next(ahead for ahead, encoded in enumerate(together) if message.id in encoded)
+        stream.passed_over[self._ahead(stream, data, index)] = None
         self._pass(stream)
 
     def came_early(self, effect: AnnounceEarly) -> None:
-        """A message came before its agent, and waits here."""
+        """Record a message that arrived before its agent and is held here."""
         if self.superseded:
             return
         (message, data), stream = effect.message, self.incoming[effect.source]
@@ -282,12 +290,12 @@ class GhostLife:
         self._pass(stream)
 
     @staticmethod
-    def _ahead(stream: Stream, data: bytes, at: int) -> int:
-        while stream.sent[at : at + 1] != [data] or at in stream.passed_over:
-            if at >= len(stream.sent):
+    def _ahead(stream: Stream, data: bytes, index: int) -> int:
+        while stream.sent[index : index + 1] != [data] or index in stream.passed_over:
+            if index >= len(stream.sent):
                 raise Violation("I6", f"{stream}: an input is passed over that was never sent on it")
-            at += 1
-        return at
+            index += 1
+        return index
 
     def _pass(self, stream: Stream) -> None:
         while stream.delivered in stream.passed_over:
@@ -299,36 +307,36 @@ class GhostLife:
         stream.delivered = position + count
         self._ghost.happened("recv", self.line, stream, position, count)
         self._ghost.deliveries += count
-        theirs = stream.stamps[position + count - 1]
+        sender_clock = stream.stamps[position + count - 1]
         clock = self.clock = dict(self.clock)
-        for line, moments in theirs.items():
+        for line, moments in sender_clock.items():
             if clock.get(line, 0) < moments:
                 clock[line] = moments
         clock[self.line] = clock.get(self.line, 0) + 1
 
-    def _explain(self, stream: Stream, got: list[bytes]) -> None:
-        for offset, data in enumerate(got):
+    def _explain(self, stream: Stream, received: list[bytes]) -> None:
+        for offset, data in enumerate(received):
             number = stream.delivered + offset
             if number < len(stream.sent) and stream.sent[number] == data:
                 continue
-            where = [index for index, sent in enumerate(stream.sent) if sent == data]
-            what = f"is message {where[0]} of it" if where else "was never sent on it"
-            raise Violation("I6", f"{stream}: what arrives as message {number} {what}; {len(stream.sent)} were sent")
-        raise AssertionError("lists that differ differ somewhere")
+            indexes = [index for index, sent in enumerate(stream.sent) if sent == data]
+            problem = f"is message {indexes[0]} of it" if indexes else "was never sent on it"
+            raise Violation("I6", f"{stream}: what arrives as message {number} {problem}; {len(stream.sent)} were sent")
+        raise AssertionError("expected a mismatch between sent and received messages")
 
     def emitted(self, outputs: Sequence[tuple[bytes, str, bytes]]) -> None:
-        """A turn has committed and emits these: id, sink, payload."""
+        """Record the outputs of a committed turn, as (id, sink, payload)."""
         if not self.superseded:
             self._ghost.outputs.emitted(self.line, self.incarnation, outputs)
 
     def ingested(self, message: Delivery) -> None:
-        """A message from outside was accepted here."""
+        """Record an accepted external input."""
         self.sent((message,))
 
-    # --- orders -------------------------------------------------------------------------------------------------------
+    # --- commands -----------------------------------------------------------------------------------------------------
 
     def ordered(self, message: ToParticipant, effects: Sequence[Effect]) -> None:
-        """An order arrived; `effects` is what the machine made of it."""
+        """Check a coordinator's command and the `effects` with which the state machine responded."""
         if isinstance(message, Registered) and not self.session:
             self.session = int(self._life.machine.session)
             self._ghost.registered(self)
@@ -337,7 +345,8 @@ class GhostLife:
         ):
             raise Violation(
                 "I24",
-                f"{self.name}, session {self.session}, obeys an order for another: {type(message).__name__} {message!r}",
+                f"{self.name}, session {self.session}, executes a command for another session: "
+                f"{type(message).__name__} {message!r}",
             )
         if isinstance(message, Restore) and message.session == self.session:
             self._ghost.rollbacks.ordered(self._life, message, effects)
@@ -349,7 +358,7 @@ class GhostLife:
         self.term = max(self.term, term)
 
     def entered(self, topology: Topology) -> None:
-        """It is a member of this version of the topology."""
+        """Rebuild streams and routes for a new topology, and reroute the unrouted messages."""
         if topology.version <= self.version:
             raise Violation("I7", f"{self.name} enters topology {topology.version} after {self.version}")
         self.version = int(topology.version)
@@ -401,11 +410,11 @@ class GhostLife:
 
     def _enter_shards(self, topology: Topology) -> None:
         self._shard_routes = []
-        for member in (each for each in topology.members if each.hosts):
+        for member in (member for member in topology.members if member.hosts):
             staying = member.shards - member.releasing
             if member.id == self.name:
                 gone, self.shards = self.shards - member.shards, member.shards
-                self.unrouted = [each for each in self.unrouted if decode_envelope(each[1]).source not in gone]
+                self.unrouted = [entry for entry in self.unrouted if decode_envelope(entry[1]).source not in gone]
                 self._shard_routes.append((staying if member.drained else member.shards, None))
             elif not member.leaving:
                 self._shard_routes.append((staying, self.outgoing[member.id]))
@@ -413,7 +422,7 @@ class GhostLife:
     # --- rollbacks ----------------------------------------------------------------------------------------------------
 
     def halted(self) -> None:
-        """It has obeyed a restore order. Its earlier incarnation is over."""
+        """Reset after a restore command has ended the process's incarnation."""
         outputs = self._ghost.outputs
         moments = self.clock.get(self.line, 0)
         outputs.halted(self.line, self.incarnation)
@@ -429,13 +438,13 @@ class GhostLife:
         self.clock = {self.line: moments}
 
     def persisted(self, incarnation: int) -> None:
-        """An incarnation is on its disk. If it has an order for it, it has entered it."""
+        """Record that an incarnation is on disk. It counts as entered only if a restore command named it."""
         if incarnation == self._obeyed:
             self._ghost.rollbacks.enters(self._life, incarnation)
 
-    def restored(self, order: Restore, loaded: Loaded) -> None:
-        """Its agents were loaded just now."""
-        self._ghost.rollbacks.restored(self._life, order, loaded)
+    def restored(self, command: Restore, loaded: Loaded) -> None:
+        """Check and record the agents that a restore has just loaded."""
+        self._ghost.rollbacks.restored(self._life, command, loaded)
         self.is_restored = True
         self.unrouted = [(envelope.target, data) for envelope, data in loaded.unrouted]
         self.inherited = [data for _, data in loaded.unrouted]
@@ -444,52 +453,52 @@ class GhostLife:
         for host in loaded.hosts:
             self.opening += workload.held(carried_fields(host) if host.carried else agent_fields(host.agent))
             self.opening += sum(workload.carried_bytes(data) for _, data in host.unhandled())
-        self.kept = order.epoch
+        self.kept = command.epoch
 
     def begun(self, *, restored: bool) -> None:
-        """Its agents begin to run."""
+        """Run the rollback checks when restored agents start."""
         if restored:
             self._ghost.rollbacks.begun(self._life)
 
     # --- the log of turns ---------------------------------------------------------------------------------------------
 
     def will_begin(self) -> None:
-        """It becomes a member and begins a line. Nothing was sent on its channels yet."""
+        """Capture the initial state of a new lineage, before anything is sent on its channels."""
         self._beginning = self._ghost.turns.moment(self, 0)
 
     def begins_line(self, number: int) -> None:
-        """Its line begins behind this number of its log."""
+        """Record that the lineage starts after log record `number`."""
         assert self._beginning is not None, "it becomes a member"
         self._ghost.turns.began(self, number, self._beginning)
 
     def flushed(self, number: int) -> None:
-        """Its log up to this number has everything that has happened."""
+        """Record that the log up to record `number` covers everything so far."""
         self._ghost.turns.flushed(self, number)
 
     def logged_cut(self, epoch: int, number: int) -> None:
-        """It recorded its local state behind this number of its log."""
+        """Record that the cut of an epoch follows log record `number`."""
         self._ghost.turns.cut(self, epoch, number)
 
     def logged_commit(self, epoch: int) -> None:
-        """It is told that an epoch is committed."""
+        """Record that the process learned of an epoch's commit."""
         self._ghost.turns.committed(self, epoch)
 
-    def recovered(self, *found: Any) -> None:  # noqa: ANN401 - as `Turns.recovered`
-        """It has read a log."""
-        self._ghost.turns.recovered(self, *found)
+    def recovered(self, *arguments: Any) -> None:  # noqa: ANN401 - as `Turns.recovered`
+        """Check what the process recovered from its log."""
+        self._ghost.turns.recovered(self, *arguments)
 
     def claimed(self, number: int) -> None:
-        """It has written this record behind what it has read."""
+        """Record that the process took over its log by appending record `number`."""
         self._ghost.turns.claimed(self, number)
 
     def goes_on(self) -> None:
-        """It becomes a member, as the next session of its line."""
+        """Record that the process rejoined as the next session of its lineage."""
         self._ghost.turns.goes_on(self)
 
     # --- epochs -------------------------------------------------------------------------------------------------------
 
     def cut(self, effect: RecordLocal) -> None:
-        """The local state is recorded now."""
+        """Capture the process's state at its cut."""
         key = (self.session, int(effect.epoch))
         if key in self._ghost.cuts:
             raise Violation("I10", f"{self.name} records epoch {effect.epoch} twice")
@@ -510,12 +519,12 @@ class GhostLife:
         self._ghost.happened("cut", self.line, None, int(effect.epoch), 0)
 
     def announced(self, effect: AnnounceEpoch) -> None:
-        """It is told how an epoch ended."""
-        how = "committed" if effect.committed else "aborted"
-        known = self.ends.setdefault(int(effect.epoch), how)
-        if known != how:
-            raise Violation("I11", f"{self.name} hears that epoch {effect.epoch} is {how}, before: {known}")
-        self._ghost.oracles.told(self.name, int(effect.epoch), how)
+        """Check the epoch outcome that was reported to the process."""
+        outcome = "committed" if effect.committed else "aborted"
+        known = self.ends.setdefault(int(effect.epoch), outcome)
+        if known != outcome:
+            raise Violation("I11", f"{self.name} hears that epoch {effect.epoch} is {outcome}, before: {known}")
+        self._ghost.oracles.told(self.name, int(effect.epoch), outcome)
 
 
 class GhostLog:
@@ -524,26 +533,27 @@ class GhostLog:
     def __init__(self) -> None:
         self.oracles: Oracles
         self.streams: dict[tuple[int, int, int], Stream] = {}
-        """Streams by incarnation, and by the lines of source and target."""
+        """(incarnation, source lineage, target lineage) -> stream."""
         self.cuts: dict[tuple[int, int], GhostCut] = {}
         """(session, epoch) -> cut."""
         self.lives: dict[int, GhostLife] = {}
-        """By session."""
+        """Session -> process."""
         self.rollbacks = Rollbacks()
         self.outputs = Outputs()
         self.turns = Turns(self)
         self.history: list[tuple[str, int, Stream | None, int, int]] = []
-        """In real order: ``send`` or ``recv``, line, stream, number of the first message, count; or ``cut``, line, None,
-        epoch, 0."""
+        """All events in order: ("send" or "recv", lineage, stream, first index, count) or ("cut", lineage, None, epoch,
+        0).
+        """
         self.sends = 0
         self.deliveries = 0
 
     def born(self, life: ParticipantLife) -> GhostLife:
-        """A life begins."""
+        """Create the record of a new process."""
         return GhostLife(self, life)
 
     def registered(self, life: GhostLife) -> None:
-        """A life has a session."""
+        """Record a process's session and check that it is unique."""
         if life.session in self.lives:
             raise Violation(
                 "I24", f"session {life.session} is given to {life.name} and {self.lives[life.session].name}"
@@ -551,32 +561,32 @@ class GhostLog:
         self.lives[life.session] = life
 
     def stream(self, source: str, source_session: int, target: str, target_session: int, incarnation: int) -> Stream:
-        """The stream. It is made when it is first asked for."""
+        """Return the stream between two sessions, creating it on first use."""
         line = self.turns.line
         source_session, target_session = line(source_session, incarnation), line(target_session, incarnation)
         key = (incarnation, source_session, target_session)
-        found = self.streams.get(key)
-        if found is None:
-            found = self.streams[key] = Stream(source, source_session, target, target_session, incarnation)
-        return found
+        stream = self.streams.get(key)
+        if stream is None:
+            stream = self.streams[key] = Stream(source, source_session, target, target_session, incarnation)
+        return stream
 
-    def happened(self, what: str, line: int, stream: Stream | None, first: int, count: int) -> None:
+    def happened(self, kind: str, line: int, stream: Stream | None, first: int, count: int) -> None:
         """Add an event."""
-        self.history.append((what, line, stream, first, count))
+        self.history.append((kind, line, stream, first, count))
         events = self.turns.events
         events[line] = events.get(line, 0) + 1
 
     def forget(self, line: int, kept: int) -> None:
-        """Undo the events of a line behind a moment."""
+        """Discard all but the first `kept` events of a lineage."""
         seen = 0
-        left = []
+        remaining = []
         for entry in self.history:
             if entry[1] == line:
                 seen += 1
                 if seen > kept:
                     continue
-            left.append(entry)
-        self.history[:] = left
+            remaining.append(entry)
+        self.history[:] = remaining
 
     def entry_applied(self, coordinator: CoordinatorLife, command: dict[str, Any], result: dict[str, Any]) -> None:
         """A replica has applied an entry of the log."""

@@ -1,7 +1,7 @@
-"""Reads the objects of a manifest once for all judges: checks them and decodes them.
+"""A caching epoch reader that all oracles share, so that each stored object is verified and decoded once.
 
-What was read is kept for the next manifest that names the same object, together with the object's bytes. If other bytes lie there later, they
-are read again. So each judge sees what is in the store now, and the store is read only once.
+The cache keeps each object's bytes and decodes it again if the stored bytes have changed. Oracles therefore always see
+the store's current content.
 """
 
 from __future__ import annotations
@@ -46,15 +46,15 @@ class SeenObjects(ChunkReader):
         self._view = view
         self._packs: dict[str, _Pack] = {}
         self._fresh: dict[str, _Pack] = {}
-        """Objects that were checked for the present manifest. Nothing changes while it is judged."""
+        """Packs already validated for the current manifest. The store cannot change while a manifest is checked."""
         self._snapshots: dict[str, tuple[list[SnapshotObject], LocalSnapshot]] = {}
 
     def begin(self) -> None:
-        """Another manifest is judged: look at the store again."""
+        """Start a new manifest, so that cached packs are compared with the store again."""
         self._fresh.clear()
 
     def bytes_of(self, key: str) -> bytes:
-        """An object. Raises `ObjectMissing`."""
+        """Return an object's bytes. Raises `ObjectMissing`."""
         data = self._view.find(key)
         if data is None:
             raise ObjectMissing("get", key, "no such object")
@@ -62,19 +62,19 @@ class SeenObjects(ChunkReader):
 
     def snapshot(self, name: str) -> LocalSnapshot:
         """A local snapshot by its digest. Raises `ObjectMissing`, `ObjectCorrupt`."""
-        known = self._snapshots.get(name)
-        if known is None or any(self.bytes_of(each.key) != each.data for each in known[0]):
+        cached = self._snapshots.get(name)
+        if cached is None or any(self.bytes_of(stored.key) != stored.data for stored in cached[0]):
             objects = list(read_objects(self._view, name))
-            known = self._snapshots[name] = objects, with_sleepers(snapshot_of(objects), self)
-        return known[1]
+            cached = self._snapshots[name] = objects, with_sleepers(snapshot_of(objects), self)
+        return cached[1]
 
     def keys_of(self, name: str) -> list[str]:
-        """The objects of a local snapshot."""
+        """Return the store keys of a local snapshot's objects."""
         self.snapshot(name)
-        return [each.key for each in self._snapshots[name][0]]
+        return [stored.key for stored in self._snapshots[name][0]]
 
     def manifest(self, outline: Manifest) -> Manifest:
-        """The whole manifest."""
+        """Expand a stored manifest with its member table and the details from its local snapshots."""
         outline = with_members(self._view, outline)
         return filled_in(outline, {row.participant: self.snapshot(row.snapshot) for row in outline.members})
 
@@ -96,11 +96,11 @@ class SeenObjects(ChunkReader):
         if fresh is not None:
             return fresh
         data = self.bytes_of(pack_key(name))
-        known = self._packs.get(name)
-        if known is None or known.data is not data:
-            known = self._packs[name] = _Pack(name, data)
-        self._fresh[name] = known
-        return known
+        cached = self._packs.get(name)
+        if cached is None or cached.data is not data:
+            cached = self._packs[name] = _Pack(name, data)
+        self._fresh[name] = cached
+        return cached
 
 
 class Judgement(EpochReader):
@@ -121,25 +121,25 @@ class Judgement(EpochReader):
         return super().snapshot(participant) if name is None else at_cut(self.seen.snapshot(name), self.manifest)
 
     def state(self, agent: str) -> AgentState:
-        found = self._states.get(agent)
-        if found is None:
-            found = self._states[agent] = super().state(agent)
-        return found
+        cached = self._states.get(agent)
+        if cached is None:
+            cached = self._states[agent] = super().state(agent)
+        return cached
 
     def mailbox(self, agent: str) -> list[Envelope]:
-        found = self._mailboxes.get(agent)
-        if found is None:
-            found = self._mailboxes[agent] = super().mailbox(agent)
-        return found
+        cached = self._mailboxes.get(agent)
+        if cached is None:
+            cached = self._mailboxes[agent] = super().mailbox(agent)
+        return cached
 
     def unrouted(self, participant: str) -> list[Envelope]:
-        found = self._unrouted.get(participant)
-        if found is None:
-            found = self._unrouted[participant] = super().unrouted(participant)
-        return found
+        cached = self._unrouted.get(participant)
+        if cached is None:
+            cached = self._unrouted[participant] = super().unrouted(participant)
+        return cached
 
     def channel(self, source: str, target: str) -> list[Envelope]:
-        found = self._channels.get((source, target))
-        if found is None:
-            found = self._channels[source, target] = super().channel(source, target)
-        return found
+        cached = self._channels.get((source, target))
+        if cached is None:
+            cached = self._channels[source, target] = super().channel(source, target)
+        return cached

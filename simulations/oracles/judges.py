@@ -1,43 +1,15 @@
-"""All judges: one file for each kind of invariant. They compare the product's state with the ghost log.
+"""Creates the oracles of a run and applies them to each ledger entry and each manifest that becomes visible.
 
-==================  ===================================================================================================
-module              invariants (`docs/design/invariants.md`)
-==================  ===================================================================================================
-`channel_states`    I1 recorded = in flight, list by list; I2 no orphan; and the recorded local states and mailboxes
-`vector_clocks`     I3, from clocks of its own
-`reachability`      I4, the theorem of 1985 as a program, on some of the manifests
-`conservation`      I5 totals of each manifest, with what went to and came from processes that are gone
-`membership`        I7 members, sessions and channels are those of the start
-`epochs`            I9 one manifest; I10 numbers grow; I11 one end for everybody; I19 what was acknowledged stays; I20; I21
-`durability`        I12 a visible manifest has all its objects; I14 a power cut takes no committed epoch
-`collection`        I15 the collector takes nothing of a kept epoch; L6 it takes the others
-`history`           I55 the history has each committed turn once, and marks those that were undone
-`rot`               I16 damaged objects are noticed before they are used, and named; I14 all others are whole
-`offline`           I57 copies, exports, diffs and a recovered ledger have what the cuts had
-`scrub`             L11 a later epoch writes damaged state anew
-`repeats`           I39 timers in an epoch are due when they were; L6 an idle participant writes nothing
-`rollbacks`         I22 to I28: fences, sessions, the epoch, and what each participant was given back
-`placement`         I35 each agent of an epoch has one host, under its name; I36 what is refused has no effect
-`refusals`          I56 an operator is refused only as the manual lists it
-`turns`             I17, I22, I24, I30, I31 with logs of turns: a crash undoes nothing that anybody has seen, and nobody else goes back
-`handovers`         I40 a participant that leaves in order takes nothing with it
-`shards`            I50 an agent on demand begins once, and moves of its shard lose and double nothing
-`sleep`             I51 sleep changes nothing of an agent, and a forgotten one is gone
-`parked`            I25 messages of a newer incarnation are kept, and delivered when their receiver is in it
-`letters`           I41 no failed message leaves sight; I42 a decision about it that was called durable holds
-`calls`             I44 each call is handled once and has one answer; I45 a reply is never taken back
-`liveness`          L1, L2, L3 in the healed world; L8 where the newest epoch was damaged
-`transcripts`       I5 for conversations: both sides' transcripts, and what is on its way between them
-`effects`           I29 an effect is done once, and a state remembers what was done
-`outputs`           I22 and I30 at a sink: no dead process writes, no output arrives that could be undone
-`orders`            I29 for charges, I19 for acknowledged input, I6; I30 in the end
-`chunks`            I12 over time: chunks of all epochs stay where they are
-`growth`            L6 for states: what an epoch adds is bounded by what changed
-`arrival`           I6 as a receiver sees it: lost, late, twice, spoiled
-`memory`            I33 for senders: the sums of what is in flight, and the bound for outside input
-==================  ===================================================================================================
+Oracles compare Cleancut's behaviour with the ground truth, the simulator's own record of what happened. Each module
+names the invariants that it checks; `docs/design/invariants.md` defines them.
 
-Workloads call the last eight. The ghost log itself finds I6 (no gap, repeat or swap at a receiver), I20 (the highest term is obeyed) and I22.
+* `cuts/`: each epoch is a consistent global snapshot.
+* `delivery/`: messages, steps and outputs happen once and in order. Workloads call most of these.
+* `recovery/`: rollbacks, log replay, handovers and waking restore the right state in the right place.
+* `stored/`: stored epochs and history are durable, intact and no larger than necessary.
+* This folder: agreement among coordinators, failure detection, API responses and liveness.
+
+The ground truth itself checks FIFO delivery (I6), leader terms (I20) and incarnation fencing (I22).
 """
 
 from __future__ import annotations
@@ -84,10 +56,10 @@ class Oracles:
         self.judged = 0
         """How many manifests were judged."""
         self.recorded_messages = 0
-        """In-flight messages in them."""
+        """Total number of in-flight messages in those manifests."""
 
     def object_visible(self, key: str, data: bytes) -> None:
-        """An object has become visible in the store."""
+        """Check an object that has become visible in the store, if it is a manifest or a tombstone."""
         if not key.startswith(EPOCHS_PREFIX):
             return
         epoch = epoch_of_key(key)
@@ -105,17 +77,17 @@ class Oracles:
 
     def _judge(self, epoch: int, key: str, data: bytes) -> None:
         cluster = self._cluster
-        whole = self._seen.manifest(decode_manifest(data, name=key))
-        manifest = running(whole)
+        with_suspended = self._seen.manifest(decode_manifest(data, name=key))
+        manifest = running(with_suspended)
         reader = Judgement(self._view, manifest, self._seen)
         check_membership(self.history.started[epoch], manifest)
         self.recorded_messages += check_channel_states(cluster.ghost, reader, cluster.workload.forms)
         check_vector_clocks(cluster.ghost, manifest)
         check_conservation(cluster, reader)
         if cluster.options.deploys:
-            cluster.handovers.judge(whole)
+            cluster.handovers.judge(with_suspended)
         if self.judged & (self.judged - 1) == 0:
-            # It goes over the whole past, so it runs only for the 1st, 2nd, 4th, 8th manifest and so on.
+            # This check scans the entire event history, so it runs only when the count is a power of two.
             check_reachable(cluster, reader)
         check_durable(cluster, reader)
         self._repeats.judge(reader)
@@ -124,13 +96,13 @@ class Oracles:
         cluster.workload.judge(cluster, reader)
 
     def entry_applied(self, coordinator: CoordinatorLife, command: dict[str, Any], result: dict[str, Any]) -> None:
-        """A replica has applied an entry."""
+        """Pass an applied ledger entry to the oracles."""
         self.history.entry_applied(coordinator, command, result)
         if command["kind"] == "rollback" and result.get("outcome") == "begun":
             self.turns.began_from[command["incarnation"]] = command["epoch"]
         if self._cluster.options.collects and command["kind"] in {"commit", "retire"}:
             self.collection.entry_applied(coordinator.ledger)
 
-    def told(self, name: str, epoch: int, how: str) -> None:
-        """A participant was told how an epoch ended."""
-        self.history.told(name, epoch, how)
+    def told(self, name: str, epoch: int, outcome: str) -> None:
+        """Check the epoch outcome that was reported to a participant."""
+        self.history.told(name, epoch, outcome)

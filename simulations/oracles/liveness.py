@@ -1,7 +1,7 @@
-"""L1, L2, L3: in a healed world everybody becomes a member, every epoch ends, and new ones commit.
+"""Checks liveness after all faults have ended: open epochs end (L1), new ones commit (L2), everyone rejoins (L3).
 
-Each time limit is a sum of what the parts may take: a lease until a lost member is noticed, a deadline for an epoch, two intervals, reconnects,
-and what is queued already. The limits are generous: something that never happens exceeds any limit.
+Each time limit adds up the possible delays: a lease to detect a lost member, an epoch deadline, two intervals,
+reconnects and the existing backlog. The limits are generous, since something that never happens exceeds any limit.
 """
 
 from __future__ import annotations
@@ -22,19 +22,19 @@ if TYPE_CHECKING:
 
 
 RECORDING_ENOUGH: Final = 64 * 1024
-"""Limit for recorded bytes below which epochs may abort while agents are at work."""
+"""With a recording limit below this, epochs may abort while agents are busy."""
 
 
 def _comes(cluster: SimulatedCluster, bound: int, until: Callable[[], bool]) -> bool:
-    """Whether a condition comes true in time.
+    """Run the simulation until the condition holds or `bound` nanoseconds pass, and return whether it holds.
 
-    A fault of a log waits for the log's next write, which may come only in the healed world. It may end the process then. So the
-    time counts from that write, and has the pause that the next rollback would have to keep.
+    A log fault fires at the log's next write, which may come after the fault phase and may kill the process. The time
+    limit then restarts from that write, extended by the backoff of the next rollback.
     """
     world = cluster.world
     end = world.now + bound
-    while to_come := cluster.log_faults_to_come():
-        if not world.run(end, until=lambda left=to_come: until() or cluster.log_faults_to_come() < left):  # type: ignore[misc]
+    while pending := cluster.log_faults_to_come():
+        if not world.run(end, until=lambda left=pending: until() or cluster.log_faults_to_come() < left):  # type: ignore[misc]
             return False
         if until():
             return True
@@ -44,26 +44,26 @@ def _comes(cluster: SimulatedCluster, bound: int, until: Callable[[], bool]) -> 
 
 
 def _rollback_pause(cluster: SimulatedCluster) -> int:
-    """It doubles with each rollback that went to the same epoch as an earlier one."""
-    epochs = [each.epoch for each in cluster.placements.begun.values()]
-    in_vain = len(epochs) - len(set(epochs))
-    return min(ROLLBACK_PAUSE_NS << (in_vain - 1), ROLLBACK_PAUSE_NS_MAX) if in_vain else 0
+    """Return the rollback backoff, which doubles with each repeated rollback to the same epoch."""
+    epochs = [start.epoch for start in cluster.placements.begun.values()]
+    repeats = len(epochs) - len(set(epochs))
+    return min(ROLLBACK_PAUSE_NS << (repeats - 1), ROLLBACK_PAUSE_NS_MAX) if repeats else 0
 
 
 def demand_all_members(cluster: SimulatedCluster) -> None:
     """L3: all participants become members of one topology, in which all their agents have a host.
 
     Raises:
-        LivenessViolation: They do not.
+        LivenessViolation: The time limit passed, or an agent has no host.
     """
     options = cluster.options
     bound = 20 * SECOND + 4 * options.lease_ns + 4 * options.deadline_ns
     if options.recovery:
         bound += 60 * SECOND
     if not _comes(cluster, bound, cluster.all_members):
-        spoilt = cluster.probes.hits.get("fault.epoch-spoilt")
+        corrupted = cluster.probes.hits.get("fault.epoch-spoilt")
         raise LivenessViolation(
-            "L8" if spoilt else "L3",
+            "L8" if corrupted else "L3",
             f"not all are members {bound / 1e9:.0f} s after the last fault: {_describe(cluster)}",
         )
     if options.elsewhere:
@@ -77,13 +77,17 @@ def _demand_hosted(cluster: SimulatedCluster) -> None:
     for name in sorted(cluster.lives):
         if not cluster.lives[name].member or name in cluster.spares:
             continue
-        for first in (first_of(agent.id) for agent in cluster.workload.agents(name)):
-            # An agent that an operator has renamed begins under its new name. One that has left with its host stays away.
-            if first in left or cluster.placements.gave_up(first) or names.declared(first) != names.now(first):
+        for original in (first_of(agent.id) for agent in cluster.workload.agents(name)):
+            # Skip agents that left with their host, were abandoned, or were renamed by an operator.
+            if (
+                original in left
+                or cluster.placements.gave_up(original)
+                or names.declared(original) != names.now(original)
+            ):
                 continue
-            if names.now(first) not in hosted:
+            if names.now(original) not in hosted:
                 raise LivenessViolation(
-                    "L3", f"{names.now(first)} runs nowhere, and {name} is there, which declares it"
+                    "L3", f"{names.now(original)} runs nowhere, and {name} is there, which declares it"
                 )
 
 
@@ -91,7 +95,7 @@ def demand_ends(cluster: SimulatedCluster) -> None:
     """L1: every epoch that is open now ends.
 
     Raises:
-        LivenessViolation: One does not.
+        LivenessViolation: An epoch is still open at the time limit.
     """
     history = cluster.oracles.history
     newest = max(history.states, default=0)
@@ -101,8 +105,10 @@ def demand_ends(cluster: SimulatedCluster) -> None:
         return all(state in ("committed", "aborted") for number, state in history.states.items() if number <= newest)
 
     if not _comes(cluster, bound, ended):
-        still = [f"{number} is {state}" for number, state in history.states.items() if state in ("started", "sealed")]
-        raise LivenessViolation("L1", f"epoch {', '.join(still)} after {bound / 1e9:.0f} s: {_describe(cluster)}")
+        open_epochs = [
+            f"{number} is {state}" for number, state in history.states.items() if state in ("started", "sealed")
+        ]
+        raise LivenessViolation("L1", f"epoch {', '.join(open_epochs)} after {bound / 1e9:.0f} s: {_describe(cluster)}")
 
 
 def demand_commits(cluster: SimulatedCluster, count: int) -> None:
@@ -111,14 +117,14 @@ def demand_commits(cluster: SimulatedCluster, count: int) -> None:
     A marker waits behind earlier messages, also those that were kept while a participant was away. This time is added.
 
     Raises:
-        LivenessViolation: They do not.
+        LivenessViolation: Too few epochs committed within the time limit.
     """
     history = cluster.oracles.history
     options = cluster.options
     newest = max(history.states, default=0)
     before = history.commits
-    each = 2 * options.interval_ns + options.pause_ns + options.deadline_ns + 5 * SECOND
-    bound = (count + 1) * each + drained_ns(options, _queued(cluster))
+    per_epoch_ns = 2 * options.interval_ns + options.pause_ns + options.deadline_ns + 5 * SECOND
+    bound = (count + 1) * per_epoch_ns + drained_ns(options, _queued(cluster))
     if options.policy != "periodic":
         demand_saved(cluster, count, bound)
         return
@@ -140,10 +146,10 @@ def _backlog(cluster: SimulatedCluster) -> int:
 
 
 def demand_quiet(cluster: SimulatedCluster) -> None:
-    """When nobody begins anything new, everything on its way arrives, and every stream is delivered to its end.
+    """Require all in-flight messages to be delivered once agents stop creating work.
 
     Raises:
-        LivenessViolation: It does not.
+        LivenessViolation: Messages remain and the backlog is not shrinking.
     """
     bound = 180 * SECOND
     backlog = _backlog(cluster)
@@ -163,10 +169,10 @@ def demand_quiet(cluster: SimulatedCluster) -> None:
 
 
 def commits_at_work(cluster: SimulatedCluster) -> bool:
-    """Whether epochs must commit while agents are at work. Otherwise they must when agents are at rest.
+    """Whether epochs must commit under load, and not only once the agents are idle.
 
-    They need not if agents send more than channels carry, or more than an epoch may record (I33), or if so much waits that a cut cannot be
-    encoded in time.
+    They need not if agents send more than the channels can carry or an epoch may record (I33), or if the backlog is too
+    large to encode before the deadline.
     """
     options = cluster.options
     if options.recording_bytes_max < RECORDING_ENOUGH or load(options) > LOAD_MAX:
@@ -194,4 +200,7 @@ def _describe(cluster: SimulatedCluster) -> str:
         name: (life.machine.session, life.alive, life.ended, life.dialer.line is not None)
         for name, life in sorted(cluster.lives.items())
     }
-    return f"leader {leader.name}: {waits or 'nothing holds it back'}; members {members}; (session, alive, ended, connected) {lives}"
+    return (
+        f"leader {leader.name}: {waits or 'nothing holds it back'}; members {members}; "
+        f"(session, alive, ended, connected) {lives}"
+    )

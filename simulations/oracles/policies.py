@@ -1,4 +1,4 @@
-"""L10, for the policies ``event`` and ``adaptive``: each change gets into an epoch, and a cluster at rest takes none."""
+"""Checks the `event` and `adaptive` policies: every change reaches an epoch, and an idle cluster takes none (L10)."""
 
 from __future__ import annotations
 
@@ -26,23 +26,25 @@ def all_is_saved(cluster: SimulatedCluster) -> bool:
 
 
 def demand_saved(cluster: SimulatedCluster, commits: int, bound_ns: int) -> None:
-    """Epochs go on until there are so many new ones, or until the newest holds everything.
+    """Require epochs to continue until `commits` new ones have committed or the newest holds everything.
 
     Raises:
         LivenessViolation: They stop earlier.
     """
     history, world = cluster.oracles.history, cluster.world
-    newest, end = max(history.states, default=0), world.now + bound_ns
+    newest, deadline = max(history.states, default=0), world.now + bound_ns
     while sum(state == "committed" for number, state in history.states.items() if number > newest) < commits:
         if all_is_saved(cluster):
             return
-        if world.now > end:
+        if world.now > deadline:
             raise LivenessViolation("L10", f"agents have changed since epoch {history.committed}, and none follows")
         world.run(world.now + SECOND // 4)
 
 
 def demand_no_epochs(cluster: SimulatedCluster) -> None:
-    """Once no turn runs, epochs stop. One may be open, one saves the last turns, and one may have been asked for.
+    """Require epochs to stop once no turns run.
+
+    A few may still commit: those already open, one that saves the last turns, and one that was requested.
 
     Raises:
         LivenessViolation: They go on, or they stop before everything is saved.

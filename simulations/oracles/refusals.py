@@ -1,7 +1,8 @@
-"""I56: an operator gets only the refusals that the manual lists, and each only while its condition holds.
+"""Checks that operator requests are rejected only with documented codes whose conditions hold (invariant I56).
 
-A condition is checked in the step in which a coordinator's machine refuses. Its evidence is what has gone in and out of that machine, what the
-world has done, and the records of the log as far as that coordinator has applied it. It calls none of the code that decides on a request.
+A condition is evaluated in the step in which the coordinator's state machine rejects the request. The evidence is that
+machine's events and effects, the injected faults, and the ledger as that coordinator has applied it. The oracle calls
+none of the code that decides on requests.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ Request: TypeAlias = (
 )
 
 ANSWER_NS: Final = 30 * SECOND
-"""At the end of a run, a request that is still open has this long."""
+"""Time allowed for answering the requests that are still open at the end of a run."""
 _LEAVING_PAUSE_NS: Final = 2 * SECOND
 """The longest pause after epochs that fail while a member leaves."""
 
@@ -75,7 +76,7 @@ class Refusals:
         """How many epochs have ended, and when the last one did."""
 
     def stepped(self, event: Event, effects: tuple[Effect, ...]) -> None:
-        """The machine has taken an event.
+        """Track one step of the state machine and check each rejection in its effects.
 
         Raises:
             Violation: I56.
@@ -92,9 +93,9 @@ class Refusals:
                 self.connections.pop(effect.connection, None)
             elif type(effect) is Answer and (asked := self.open.pop(effect.request, None)) and not effect.result["ok"]:
                 code = effect.result["code"]
-                holds = LISTED[type(asked.request)].get(code) or EVERYWHERE.get(code)
-                if holds is None or not holds(Case(life, asked, event)):
-                    why = "which is not listed" if holds is None else "whose condition does not hold"
+                condition = LISTED[type(asked.request)].get(code) or EVERYWHERE.get(code)
+                if condition is None or not condition(Case(life, asked, event)):
+                    why = "which is not listed" if condition is None else "whose condition does not hold"
                     raise Violation(
                         "I56", f"{life.name} refuses {asked.request} with {code}, {why}: {effect.result['sentence']}"
                     )
@@ -123,7 +124,7 @@ class Refusals:
 
 
 class Case:
-    """One refusal, with the conditions that the table names."""
+    """The context of one rejection. Its methods evaluate the conditions in `LISTED`."""
 
     def __init__(self, life: CoordinatorLife, asked: _Asked, event: Event) -> None:
         self._life, self._seen, self._asked = life, life.refusals, asked
@@ -134,7 +135,7 @@ class Case:
         self.live: list[ParticipantRecord] = [record for record in self.state.participants.values() if record.live]
 
     def does_not_lead(self) -> bool:
-        """Another one is elected, or this one's first entry is not applied yet."""
+        """Whether another coordinator is elected, or this one's first entry is not yet applied."""
         log = self._cluster.log
         return log.leader is not self._life or self.state.term != log.term
 
@@ -143,37 +144,38 @@ class Case:
         return self._cluster.log.term > self._asked.term
 
     def another(self, *kinds: type, **fields: object) -> bool:
-        """Another request of such a kind, with these fields, has no answer yet."""
+        """Whether another request of these types and with these field values is pending."""
         return any(
-            isinstance(each.request, kinds) and all(getattr(each.request, name) == fields[name] for name in fields)
-            for each in self._seen.open.values()
+            isinstance(pending.request, kinds)
+            and all(getattr(pending.request, name) == fields[name] for name in fields)
+            for pending in self._seen.open.values()
         )
 
     def proposed(self, kind: type, **fields: object) -> bool:
-        """Such a command is on its way through the log."""
+        """Whether a command of this type and with these field values is proposed but not yet applied."""
         return any(
-            isinstance(each, kind) and all(getattr(each, name) == fields[name] for name in fields)
-            for each in self._seen.proposals.values()
+            isinstance(command, kind) and all(getattr(command, name) == fields[name] for name in fields)
+            for command in self._seen.proposals.values()
         )
 
     def fate(self) -> str:
-        """What has become of the request's epoch; "": it has not begun."""
+        """Return the state of the request's epoch, or "" if it is unknown."""
         record = self.state.epochs.get(self.request.epoch)
         return "" if record is None else "retired" if record.retired else record.state
 
     # --- triggers -----------------------------------------------------------------------------------------------------
 
     def has_waited(self) -> bool:
-        """The trigger's patience is over."""
+        """Whether the trigger's wait has timed out."""
         return bool(self._life.now >= self._asked.at + self.request.patience_ns)
 
     def is_epoch_open(self) -> bool:
-        """As many epochs are open as may be, or one is proposed."""
+        """Whether the limit on open epochs is reached or a start is proposed."""
         most = 1 if self.state.topology.leaving else self._cluster.options.max_concurrent
         return sum(record.open for record in self.state.epochs.values()) >= most or self.proposed(StartCommand)
 
     def is_pause(self) -> bool:
-        """The pause after the last epoch lasts."""
+        """Whether the minimum delay after the last epoch is still running."""
         pause_ns = _LEAVING_PAUSE_NS if self.state.topology.leaving else self._cluster.options.pause_ns
         return self._life.now < self._seen.ended_at + pause_ns
 
@@ -189,7 +191,11 @@ class Case:
     def is_changing(self) -> bool:
         """A join, a leave, a handover or a rollback is under way."""
         seen, topology = self._seen, self.state.topology
-        ready = {session for at, session in seen.connections.items() if seen.accepted.get(at) == topology.version}
+        ready = {
+            session
+            for connection, session in seen.connections.items()
+            if seen.accepted.get(connection) == topology.version
+        }
         return (
             not self.state.incarnation_begun
             or self.ledger.participants.topology_is_stale
@@ -204,16 +210,16 @@ class Case:
         return self.ledger.lineage.recovery_epoch if named is None else named
 
     def is_damaged(self) -> bool:
-        """The world has damaged the epoch. For the newest: and each other one, unless the policy forbids going further back."""
+        """Whether the target epoch was corrupted and falling back to an older one is forbidden or impossible."""
         cluster, wanted = self._cluster, self._wanted()
         no_other = self.request.epoch is not None or cluster.options.refuse or not cluster.operator.there()
         return bool(wanted) and was_spoiled(cluster, wanted) and no_other
 
     def _held(self) -> tuple[int, set[str]]:
-        """The epoch to which the request goes, and its agents."""
+        """Return the request's target epoch and its agents."""
         cluster, epoch = self._cluster, self._wanted()
         if self.request.epoch is None and epoch and was_spoiled(cluster, epoch):
-            epoch = max((each for each in cluster.operator.there() if each < epoch), default=epoch)
+            epoch = max((number for number in cluster.operator.there() if number < epoch), default=epoch)
         if not epoch:
             return 0, {agent for member in self.state.topology.members for agent in member.agents}
         running = cluster.oracles.history.started[epoch].agents.values()
@@ -230,7 +236,7 @@ class Case:
         )
 
     def is_move_wrong(self) -> bool:
-        """A move names an agent without a host, or a participant that is not there or does not take it."""
+        """Whether a move names an unhosted agent, or a participant that is absent or cannot host it."""
         hosted = {agent for record in self.live for agent in record.agents}
         return any(
             agent not in hosted or not any(record.id == name and _takes(record, agent) for record in self.live)
@@ -238,7 +244,7 @@ class Case:
         )
 
     def lacks_host(self) -> bool:
-        """No participant is there; or none hosts or takes one of the agents, and they are not to be given up."""
+        """Whether no participant is live, or an agent has no possible host and may not be abandoned."""
         if all(record.stands_in for record in self.live):
             return True
         if self.request.allow_unclaimed:
@@ -249,7 +255,7 @@ class Case:
             names = cluster.placements.names_in(held, epoch, state.incarnation)
         agents = {names.get(agent, agent) for agent in held.union(*(part.agents for part in state.suspended))}
         shards = Shards.union(
-            [*(each.shards for each in state.topology.members), *(each.shards for each in state.suspended)]
+            [*(holder.shards for holder in state.topology.members), *(holder.shards for holder in state.suspended)]
         )
         return any(
             not any(agent in record.agents or _takes(record, agent) for record in self.live) for agent in agents
@@ -258,7 +264,7 @@ class Case:
     # --- savepoints and participants ----------------------------------------------------------------------------------
 
     def named(self) -> int:
-        """The epoch that has the request's name; 0: none."""
+        """Return the epoch of the savepoint that the request names, or 0."""
         savepoint = self.state.savepoints.get(self.request.name)
         return 0 if savepoint is None else savepoint.epoch
 
@@ -270,8 +276,8 @@ class Case:
     def is_awaited(self) -> bool:
         """The request's participant is still a member, or has suspended agents."""
         names = [
-            *(each.id for each in self.state.topology.members),
-            *(each.participant for each in self.state.suspended),
+            *(member.id for member in self.state.topology.members),
+            *(part.participant for part in self.state.suspended),
         ]
         return self.request.participant in names
 
@@ -306,8 +312,10 @@ LISTED: Final[dict[type, dict[str, Callable[[Case], bool]]]] = {
         "not-committed": lambda case: bool(case.request.epoch) and case.fate() != "committed",
         "corrupt": Case.is_damaged,
         "bad-map": Case.is_map_wrong,
-        "no-later-input": lambda _: False,  # the route says that, before it asks the leader
-        "left-out-full": lambda _: False,  # no world leaves out so much
+        # The HTTP route returns this code without asking the leader.
+        "no-later-input": lambda _: False,
+        # No simulated run skips enough input to reach this limit.
+        "left-out-full": lambda _: False,
         "not-placed": lambda case: case.is_move_wrong() or case.lacks_host(),
         "busy": lambda case: case.another(RestoreRequested),
     },
@@ -333,14 +341,14 @@ LISTED: Final[dict[type, dict[str, Callable[[Case], bool]]]] = {
 
 
 def demand_answers(cluster: SimulatedCluster) -> None:
-    """In the healed world no request stays without an answer.
+    """Require every request to be answered once the faults have ended.
 
     Raises:
         Violation: I56.
     """
 
     def unanswered() -> list[Request]:
-        return [each.request for life in cluster.coordinators() for each in life.refusals.open.values()]
+        return [pending.request for life in cluster.coordinators() for pending in life.refusals.open.values()]
 
     if unanswered() and not cluster.world.run(cluster.world.now + ANSWER_NS, lambda: not unanswered()):
         raise Violation("I56", f"{unanswered()[0]} is neither done nor refused")

@@ -1,7 +1,7 @@
-"""P4: reports that wait at a leader stay in sight.
+"""Checks that a leader does not overlook the snapshot reports that it is batching (promise P4).
 
-This judge sees what goes into a leader's machine, and what comes out. A member that has reported is not blamed. Its report is
-proposed within the time limit, and before an abort of its epoch.
+The oracle watches the events and effects of the leader's state machine. A member that has reported must not be blamed
+for an abort. Its report must be proposed within the time limit, and before any abort of its epoch.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class HeardReports:
-    """The reports that one coordinator has heard in its newest term."""
+    """The reports that one coordinator has received in its latest term."""
 
     def __init__(self, ledger: Ledger) -> None:
         self._ledger = ledger
@@ -35,10 +35,10 @@ class HeardReports:
         self._newest = 0
 
     def stepped(self, event: Event, effects: Sequence[Effect], now: int, *, leads: bool) -> None:
-        """The machine has taken an event."""
+        """Track and check one step of the state machine."""
         if not leads or type(event) is BecameLeader:
-            for each in (self._connections, self._heard, self._unproposed, self._under_way):
-                each.clear()
+            for collection in (self._connections, self._heard, self._unproposed, self._under_way):
+                collection.clear()
             return
         if type(event) is CommandApplied:
             self._under_way.discard(event.id)
@@ -67,7 +67,8 @@ class HeardReports:
 
     def _proposed(self, command: Command) -> None:
         self._under_way.add(command.id)
-        made_now = command.id[1] - command.done <= LEDGER_RESULTS_REMEMBERED_MAX  # else it waited for older ones
+        # Otherwise the command was created earlier and queued, so it may predate a report.
+        made_now = command.id[1] - command.done <= LEDGER_RESULTS_REMEMBERED_MAX
         if isinstance(command, ReportsCommand | SealCommand):
             for report in command.reports or ():
                 self._unproposed.pop((report.epoch, report.participant), None)

@@ -1,1 +1,1 @@
-"""Sweeps run many seeds, on this machine or on a cluster. Also: the states that they must reach, and shrinking of failures."""
+"""Runs many seeds locally or on a cluster, tracks which rare states they reach, and shrinks failing runs."""

@@ -1,7 +1,8 @@
-"""What a sweep of some hundred seeds must reach: rare states, every kind of fault, and a crash at every point of the protocol.
+"""The coverage that a sweep must reach: rare states, every kind of fault, and a crash at every failpoint.
 
-Four of five seeds force a crash at the point that belongs to their number, so `SEEDS_ENOUGH` consecutive seeds try each point some
-eight times. A third of them are worlds with recovery, which have points of their own.
+A probe is a named counter that the simulator hits when it reaches such a state. Four in five seeds force a crash at a
+failpoint chosen by the seed's number, so `SEEDS_ENOUGH` consecutive seeds try each one about eight times. A third of
+them run with recovery, which has its own failpoints.
 """
 
 from __future__ import annotations
@@ -171,4 +172,4 @@ WANTED_PROBES: Final = (
     *(f"fault.{kind}" for kind in KINDS if kind not in (*TURNS_ONLY, *LOSSES_ONLY, *FLEET_KINDS)),
     *(f"fault.crash-at {point}" for point in (*POINTS, *SEALED_POINTS)),
 )
-"""All that must be reached: rare states, points of the protocol, and faults that had an effect."""
+"""The probes that `sweep --probes` requires."""

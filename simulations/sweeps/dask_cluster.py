@@ -74,7 +74,7 @@ def run_on_dask(
 
 
 def run_there(seed: int, mutant: str, build: str, *, run_one: Callable[[int, str], _Result]) -> _Result | str:
-    """Run a seed on a worker. Returns the outcome, or the reason why this worker must not run it."""
+    """Run a seed on a worker. Return the outcome, or the worker's build digest if it is not the expected one."""
     own = build_digest()
     if own != build:
         return own or "a build whose sources cannot be read"
@@ -82,12 +82,12 @@ def run_there(seed: int, mutant: str, build: str, *, run_one: Callable[[int, str
         return run_one(seed, mutant)
 
 
-def _connected(url: str) -> Any:  # noqa: ANN401 - distributed has no types that are worth it
+def _connected(url: str) -> Any:  # noqa: ANN401 - distributed lacks useful type annotations
     try:
         distributed = importlib.import_module("distributed")
     except ImportError as error:
         raise Failure(
-            Exit.USAGE, f"--dask needs Dask, which is not installed ({error})", "pip install 'cleancut[dask]'"
+            Exit.USAGE, f"--dask needs Dask, which is not installed ({error})", "pip install 'dask[distributed]'"
         ) from None
     _check_url(url)
     # A lost scheduler is reported once, below, and not by Dask's loggers.
@@ -110,7 +110,7 @@ def _check_url(url: str) -> None:
     """Check the URL, so that a typing error is reported at once and not after a connection's timeout."""
     match = _URL.fullmatch(url)
     if match is None or not 0 < int(match["port"]) < 65536:
-        raise Failure(Exit.USAGE, f"{url[:80]!r} is no address of a Dask scheduler", "such as tcp://10.0.0.7:8786")
+        raise Failure(Exit.USAGE, f"{url[:80]!r} is not a valid Dask scheduler address", "such as tcp://10.0.0.7:8786")
 
 
 class _Sweep(Generic[_Result]):
@@ -173,7 +173,7 @@ class _Sweep(Generic[_Result]):
         if future.status == "cancelled" or self._client.status != "running":
             raise self._gone()
         try:
-            found = future.result(timeout=RESULT_SECONDS)
+            result = future.result(timeout=RESULT_SECONDS)
         except (ImportError, AttributeError) as error:
             raise Failure(
                 Exit.REFUSED, f"a Dask worker cannot run seed {seed}: {error}", "install this build of Cleancut there"
@@ -184,9 +184,9 @@ class _Sweep(Generic[_Result]):
             if type(error).__name__ != "KilledWorker":
                 raise Failure(Exit.REFUSED, f"Dask failed with seed {seed}: {type(error).__name__}: {error}") from error
             return lost(seed, "died, on each Dask worker that tried it (out of memory?)")
-        if isinstance(found, str):
-            raise self._stranger("a Dask worker that came later", found, "")
-        return found  # type: ignore[no-any-return]  # what `run_there` gives
+        if isinstance(result, str):
+            raise self._stranger("a Dask worker that joined later", result, "")
+        return result  # type: ignore[no-any-return]  # what `run_there` gives
 
     def _check_workers(self) -> None:
         try:
@@ -202,13 +202,13 @@ class _Sweep(Generic[_Result]):
         for address, answer in sorted(self._client.run(scope["who"], on_error="return").items()):
             if isinstance(answer, BaseException):
                 raise Failure(Exit.REFUSED, f"the Dask worker {address} does not answer: {answer}")
-            build, more = answer
+            build, version_or_error = answer
             if build != self._build:
-                raise self._stranger(f"the Dask worker {address}", build, more)
-            if more != python_version():
+                raise self._stranger(f"the Dask worker {address}", build, version_or_error)
+            if version_or_error != python_version():
                 raise Failure(
                     Exit.REFUSED,
-                    f"the Dask worker {address} runs Python {more}, and this is {python_version()}: results might differ",
+                    f"the Dask worker {address} runs Python {version_or_error}, and this is {python_version()}: results might differ",
                     "use the same version there",
                 )
         self._window = AHEAD * max(1, sum(self._client.nthreads().values()))
@@ -236,10 +236,10 @@ class _Sweep(Generic[_Result]):
             "run the rest again with --seeds",
         )
 
-    def _stranger(self, who: str, build: str, why: str) -> Failure:
-        has = f"runs another build of Cleancut ({build})" if build else f"has no Cleancut ({why})"
+    def _stranger(self, worker: str, build: str, reason: str) -> Failure:
+        problem = f"runs another build of Cleancut ({build})" if build else f"has no Cleancut ({reason})"
         return Failure(
             Exit.REFUSED,
-            f"{who} {has}; this is {__version__}, build {self._build}: the same seed would be another run",
-            "install this very commit there",
+            f"{worker} {problem}; this is {__version__}, build {self._build}: the same seed would produce a different run",
+            "install the same commit on that worker",
         )

@@ -34,15 +34,15 @@ class _Worker:
     def __init__(self, mutant: str, run_one: Callable[[int, str], object]) -> None:
         # Spawned, not forked, because a run must not depend on its parent's memory.
         context = get_context("spawn")
-        self.pipe, theirs = context.Pipe()
+        self.pipe, child_end = context.Pipe()
         self.seed: int | None = None
         self.ready = False
-        self.process: SpawnProcess = context.Process(target=_work, args=(theirs, mutant, run_one), daemon=True)
+        self.process: SpawnProcess = context.Process(target=_work, args=(child_end, mutant, run_one), daemon=True)
         self.process.start()
-        theirs.close()  # so that the pipe ends with the process
+        child_end.close()  # so that the pipe ends with the process
 
     def how_it_ended(self) -> str:
-        """How the process ended, in words."""
+        """Describe how the process exited."""
         self.process.join(_END_SECONDS)
         code = self.process.exitcode
         if code is None:
@@ -59,13 +59,13 @@ def run_here(
     """Yield outcomes as they arrive, and None after a moment without one.
 
     Args:
-        seeds: Gives the next seed when a process is free. If it ends early, seeds that run are still finished.
+        seeds: Consumed as processes become free. Running seeds still finish after it is exhausted.
         jobs: Number of processes.
         mutant: A planted bug.
         run_one: Runs one seed. If its process dies, an `Outcome` says so.
 
     Raises:
-        Failure: Processes end before they have run anything.
+        Failure: A worker process exited during startup.
     """
     workers: list[_Worker] = []
     more = True
@@ -76,20 +76,20 @@ def run_here(
             if not more and all(worker.seed is None for worker in workers):
                 return
             pipes: dict[Any, _Worker] = {worker.pipe: worker for worker in workers}
-            heard = wait(list(pipes), TICK_SECONDS)
-            if not heard:
+            readable = wait(list(pipes), TICK_SECONDS)
+            if not readable:
                 yield None
-            for pipe in heard:
+            for pipe in readable:
                 worker = pipes[pipe]
                 try:
                     answer = worker.pipe.recv()
                 except (EOFError, OSError):
                     workers.remove(worker)
-                    how = worker.how_it_ended()
+                    cause = worker.how_it_ended()
                     if not worker.ready:
-                        raise Failure(Exit.REFUSED, f"a process of the sweep {how} before it began") from None
+                        raise Failure(Exit.REFUSED, f"a process of the sweep {cause} before it began") from None
                     if worker.seed is not None:
-                        yield lost(worker.seed, how)
+                        yield lost(worker.seed, cause)
                     continue
                 worker.ready, worker.seed = True, None
                 if answer != _READY:

@@ -1,4 +1,4 @@
-"""Shows the progress of a sweep: a bar on a terminal, else a line now and then."""
+"""Shows a sweep's progress as a bar on a terminal, or otherwise as periodic lines."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class Shown:
     """Writes the progress of a sweep to the error stream."""
 
     def __init__(self, totals: Totals, planned: int, *, silent: bool) -> None:
-        """Begin.
+        """Start the clock and, on a terminal, the progress bar.
 
         Args:
             totals: The sums, which the sweep updates.
@@ -48,7 +48,7 @@ class Shown:
         return max(time.monotonic() - self._began, 1e-9)
 
     def moved(self) -> None:
-        """Show the current sums, if it is time for that."""
+        """Refresh the bar, or print the totals if a line is due."""
         if self._bar is not None and self._task is not None:
             self._bar.update(self._task, completed=self._totals.seeds, numbers=self.numbers())
         elif not self._silent and time.monotonic() - self._last_line >= LINE_SECONDS:
@@ -61,18 +61,18 @@ class Shown:
             return
         line = f"seed {outcome.seed}: {outcome.kind} {outcome.text[:_TEXT_MAX]}" + (f" ({file})" if file else "")
         if self._totals.failures_count == FAILURES_KEPT:
-            line += "\nfurther ones are counted"
+            line += "\nfurther failures are only counted"
         if self._bar is not None:
             self._bar.console.print(line, markup=False, highlight=False)
         else:
             click.echo(line, err=True)
 
     def numbers(self) -> str:
-        """Speed and findings in words."""
-        totals, took = self._totals, self.seconds
+        """Format the current speed, coverage and failure count."""
+        totals, elapsed = self._totals, self.seconds
         reached = sum(1 for name in WANTED_PROBES if totals.probes.get(name))
         return (
-            f"{totals.seeds / took:.1f} seeds/s, {totals.events / took:,.0f} events/s, "
+            f"{totals.seeds / elapsed:.1f} seeds/s, {totals.events / elapsed:,.0f} events/s, "
             f"probes {reached}/{len(WANTED_PROBES)}, failed {totals.failures_count}"
         )
 

@@ -1,7 +1,7 @@
-"""Sums over many seeds: failures, and what was never reached.
+"""Turns a seed into a run, and aggregates the outcomes of many seeds.
 
-`simulations.sweeps.pool` (processes on this machine) or `simulations.sweeps.dask_cluster` (several machines) run the seeds. A seed gives
-the same run everywhere, so the sums do not depend on the place; `Totals.digest` shows that.
+`simulations.sweeps.pool` runs seeds locally and `simulations.sweeps.dask_cluster` on several machines. A seed produces
+the same run everywhere, which `Totals.digest` confirms.
 """
 
 from __future__ import annotations
@@ -41,11 +41,11 @@ if TYPE_CHECKING:
 FAILURES_KEPT: Final = 20
 _DIGESTS: Final = 1 << 128
 LOST: Final = "ProcessLost"
-"""Stands for an invariant if the process that ran the seed has died."""
+"""Reported as the invariant when the process that ran a seed died."""
 AMONG_ALL: Final = ("same-way", "long-turns", "cancels", "fleet", "rules", "rota", "routine")
 """The workloads that `--workload all` runs beside the worlds that seeds draw by themselves."""
 WITHOUT_RECOVERY_ONE_OF: Final = 6
-"""One of so many worlds without recovery keeps its place there."""
+"""With `--workload all`, one in this many default runs without recovery is kept."""
 _DRAWS: Final[dict[str, Callable[[int], Run]]] = {
     "mixed": draw_mixed,
     "mixed-unchanged": partial(draw_mixed, changes=False),
@@ -97,7 +97,7 @@ class Totals:
         if not outcome.ok:
             self.kinds[outcome.kind] += 1
             self.failed[f"{outcome.kind} {outcome.invariant}"] += 1
-            insort(self.failures, outcome, key=lambda each: each.seed)
+            insort(self.failures, outcome, key=lambda failure: failure.seed)
             del self.failures[FAILURES_KEPT:]
 
     @property
@@ -112,71 +112,71 @@ class Totals:
 
 
 def drawn(seed: int, mutant: str = "", *, workload: str = "") -> Run:
-    """The run of a seed. With a planted bug, the world is one in which that bug can have an effect.
+    """Generate a seed's options and faults. With a mutant, choose ones under which its bug can have an effect.
 
-    `workload` asks for one of those that no seed draws by itself.
+    `workload` selects one of `ASKED_FOR` instead of the seed's default workload.
     """
-    planted = MUTANTS.get(mutant)
-    if not workload and planted is not None and planted.workload in ASKED_FOR:
-        workload = planted.workload
+    bug = MUTANTS.get(mutant)
+    if not workload and bug is not None and bug.workload in ASKED_FOR:
+        workload = bug.workload
     if workload:
-        draw = _DRAWS.get(workload)
-        what = draw_same_way(seed, workload) if draw is None else draw(seed)
-        what.options.mutant = mutant
-        if workload == "fleet" and planted is not None and planted.faults is not None:
-            what.faults = [each for each in planted.faults if not isinstance(each, str)]
-        what.options.history = bool(planted.world.get("history") if planted else stream(seed, "history").chance(1, 4))
+        generate = _DRAWS.get(workload)
+        spec = draw_same_way(seed, workload) if generate is None else generate(seed)
+        spec.options.mutant = mutant
+        if workload == "fleet" and bug is not None and bug.faults is not None:
+            spec.faults = [fault for fault in bug.faults if not isinstance(fault, str)]
+        spec.options.history = bool(bug.world.get("history") if bug else stream(seed, "history").chance(1, 4))
         if not mutant and workload in {"fleet", "rules"}:
-            draw_api(what.options)
-        return what
-    if planted is None:
-        what = draw_run(seed)
-        if what.options.workload == "orders" and stream(seed, "is cut off").chance(1, CUT_OFF_ONE_OF):
-            what = draw_cut_off(seed)
-        what.options.leases = what.options.recovery
-        draw_api(what.options)
-        what.options.sealed = bool(stream(seed, "sealed").chance(1, 6))
-        what.options.reader = bool(stream(seed, "reader").chance(1, 4))
-        what.options.transports = bool(stream(seed, "has transports").chance(1, 2))
-        what.options.history = bool(stream(seed, "history").chance(1, 4))
-        what.options.history_refused = what.options.history and bool(stream(seed, "history refused").chance(1, 8))
-        what.options.offline = bool(stream(seed, "offline").chance(1, 4))
-        what.options.refusals = True
-        if what.options.recovery and what.faults and stream(seed, "has asks").chance(1, ASKS_ONE_OF):
-            add_asks(what)
-        what.options.mutant = mutant  # whoever runs it says that there is no such bug
-        return what
-    if planted.cut_off:
-        what = draw_cut_off(seed)
-        what.options = replace(what.options, mutant=mutant, **planted.world)
-        return what
-    what = draw_run(
+            draw_api(spec.options)
+        return spec
+    if bug is None:
+        spec = draw_run(seed)
+        if spec.options.workload == "orders" and stream(seed, "is cut off").chance(1, CUT_OFF_ONE_OF):
+            spec = draw_cut_off(seed)
+        spec.options.leases = spec.options.recovery
+        draw_api(spec.options)
+        spec.options.sealed = bool(stream(seed, "sealed").chance(1, 6))
+        spec.options.reader = bool(stream(seed, "reader").chance(1, 4))
+        spec.options.transports = bool(stream(seed, "has transports").chance(1, 2))
+        spec.options.history = bool(stream(seed, "history").chance(1, 4))
+        spec.options.history_refused = spec.options.history and bool(stream(seed, "history refused").chance(1, 8))
+        spec.options.offline = bool(stream(seed, "offline").chance(1, 4))
+        spec.options.refusals = True
+        if spec.options.recovery and spec.faults and stream(seed, "has asks").chance(1, ASKS_ONE_OF):
+            add_asks(spec)
+        # An unknown name is kept, so that validation can report it.
+        spec.options.mutant = mutant
+        return spec
+    if bug.cut_off:
+        spec = draw_cut_off(seed)
+        spec.options = replace(spec.options, mutant=mutant, **bug.world)
+        return spec
+    spec = draw_run(
         seed,
-        recovery=planted.recovery,
-        workload=planted.workload,
-        turns=planted.turns or None,
-        elsewhere=planted.elsewhere or None,
-        deploys=planted.deploys,
+        recovery=bug.recovery,
+        workload=bug.workload,
+        turns=bug.turns or None,
+        elsewhere=bug.elsewhere or None,
+        deploys=bug.deploys,
     )
-    what.options = options = replace(what.options, mutant=mutant, markers=planted.markers, **planted.world)
-    options.collects |= planted.collects
-    if planted.adaptive:
+    spec.options = options = replace(spec.options, mutant=mutant, markers=bug.markers, **bug.world)
+    options.collects |= bug.collects
+    if bug.adaptive:
         options.policy = "adaptive"
-    if planted.faults is not None:
-        what.faults = draw_faults(options, [each for each in planted.faults if isinstance(each, str)])
-        what.faults += [each for each in planted.faults if not isinstance(each, str)]
-    if planted.blocked:
-        add_blocked_loop(what)
-    if planted.asks:
-        add_asks(what)
-    return what
+    if bug.faults is not None:
+        spec.faults = draw_faults(options, [kind for kind in bug.faults if isinstance(kind, str)])
+        spec.faults += [fault for fault in bug.faults if not isinstance(fault, str)]
+    if bug.blocked:
+        add_blocked_loop(spec)
+    if bug.asks:
+        add_asks(spec)
+    return spec
 
 
 def workload_among_all(seed: int) -> str:
-    """What `sweep --workload all` runs for this seed; "": the world that the seed draws by itself.
+    """Return the workload that `sweep --workload all` runs for a seed, or "" for the seed's default run.
 
-    More than half of the seeds draw a world without recovery, which few users run. Most of those give their place to a workload that
-    no seed draws by itself.
+    More than half of the default runs have no recovery, which is rare in practice. Most of those are replaced.
     """
     random = stream(seed, "all workloads")
     if draw_run(seed).options.recovery or random.chance(1, WITHOUT_RECOVERY_ONE_OF):
@@ -190,13 +190,13 @@ def run_among_all(seed: int, mutant: str = "") -> Outcome:
 
 
 def draw_api(options: Options) -> None:
-    """Give the HTTP API to half of the worlds with outside input, and to a few others."""
+    """Enable the HTTP API in half of the runs with external input, and in a few others."""
     if stream(options.seed, "api").chance(1, 2 if kind_of(options).outside_world else 32):
         options.api, options.listens = True, options.recovery and not options.broker
 
 
 def run_seed(seed: int, mutant: str = "", *, workload: str = "") -> Outcome:
-    """Run one seed with the options and faults that the swarm draws."""
+    """Generate and execute the run of one seed."""
     return run(drawn(seed, mutant, workload=workload))
 
 
@@ -206,5 +206,5 @@ def lost(seed: int, how: str) -> Outcome:
 
 
 def missing_probes(totals: Totals, wanted: Iterable[str]) -> list[str]:
-    """Those of these states that no seed has reached."""
+    """Return the wanted probes that no seed has reached."""
     return [name for name in wanted if not totals.probes.get(name)]

@@ -1,4 +1,4 @@
-"""Shrinks a failing run: fewer faults, then a smaller world. A smaller run is kept only if it breaks the same invariant.
+"""Minimizes a failing run's faults and cluster, keeping only variants that break the same invariant.
 
 Faults are removed by delta debugging (Zeller's ddmin over the list), first whole kinds, then single faults. Then the number of
 participants, the length, the overlap and similar options are lowered one by one. Each trial is a whole run, so their number is
@@ -29,7 +29,7 @@ class Shrinker:
 
     def __init__(
         self,
-        what: Run,
+        spec: Run,
         outcome: Outcome,
         *,
         tell: Callable[[str], None],
@@ -37,21 +37,21 @@ class Shrinker:
         carry_out: Callable[[Run], Outcome] = run,
         smaller: Callable[[Run], None] = lambda what: None,
     ) -> None:
-        """Begin.
+        """Start from a failing run.
 
         Args:
-            what: The failing run.
+            spec: The failing run.
             outcome: Its outcome.
-            tell: Called with sentences about the progress.
-            trials_max: Most runs.
-            carry_out: Carries out a run.
+            tell: Called with progress messages.
+            trials_max: Maximum number of runs to try.
+            carry_out: Executes a run.
             smaller: Called with each smaller run, ready to be stored.
         """
         assert not outcome.ok, "only a failing run can be made smaller"
-        self.what = what
+        self.what = spec
         self.outcome = outcome
         self.trials = 0
-        self._found_with = f"found with seed {what.options.seed}: {outcome.text[:300]}"
+        self._found_with = f"found with seed {spec.options.seed}: {outcome.text[:300]}"
         self._tell = tell
         self._trials_max = trials_max
         self._carry_out = carry_out
@@ -87,13 +87,14 @@ class Shrinker:
         if outcome is None or (outcome.kind, outcome.invariant) != (self.outcome.kind, self.outcome.invariant):
             return False
         if trial.options.workload == "mixed" and sort_of(outcome.text) != sort_of(self.outcome.text):
-            return False  # several faults break the same promise there
+            # In this workload, different bugs can break the same invariant.
+            return False
         self.what, self.outcome = trial, outcome
         self._smaller(self.result())
         return True
 
     def attempt(self, trial: Run) -> Outcome | None:
-        """Carry out a run; None if there were too many."""
+        """Execute a trial, or return None if the trial budget is used up."""
         if self.trials >= self._trials_max:
             return None
         self.trials += 1
@@ -128,7 +129,7 @@ class Shrinker:
             if self.what is before:
                 break
         for feature in self.what.options.features:
-            yield with_options(self.what, features=[each for each in self.what.options.features if each != feature])
+            yield with_options(self.what, features=[name for name in self.what.options.features if name != feature])
         if self.what.options.change:
             yield with_options(self.what, change="", change_ns=0)
         yield from self.shorter_runs()
@@ -164,15 +165,15 @@ class Shrinker:
 
 
 def sort_of(text: str) -> str:
-    """The first words of a failure, without those that number a job, an agent or a run."""
+    """Classify a failure by the first words of its message, ignoring those that contain digits."""
     return " ".join([word for word in text.partition(":")[0].split() if not any(map(str.isdigit, word))][:6])
 
 
-def with_options(what: Run, **changes: Any) -> Run:  # noqa: ANN401 - options of any type
+def with_options(spec: Run, **changes: Any) -> Run:  # noqa: ANN401 - options of any type
     """The run with other options."""
-    return msgspec.structs.replace(what, options=msgspec.structs.replace(what.options, **changes))
+    return msgspec.structs.replace(spec, options=msgspec.structs.replace(spec.options, **changes))
 
 
-def with_faults(what: Run, faults: list[Fault]) -> Run:
+def with_faults(spec: Run, faults: list[Fault]) -> Run:
     """The run with other faults."""
-    return msgspec.structs.replace(what, faults=faults)
+    return msgspec.structs.replace(spec, faults=faults)

@@ -1,1 +1,1 @@
-"""Judges of a cut: what an epoch holds was there, at one consistent moment."""
+"""Oracles that check that each epoch is a consistent global snapshot."""

@@ -1,4 +1,4 @@
-"""I1, I2 and the recorded local states: an epoch holds exactly the messages and states of its cut.
+"""Checks that an epoch holds exactly the messages and states of its cut (invariants I1, I2 and I26).
 
 For each channel p->q of the manifest, *sent* is the list of messages that p's turns had sent when p recorded, and *received* the list that
 was in q's mailboxes when q recorded. *received* must be a part of *sent* (I2), and the stored channel state must be exactly the messages
@@ -32,7 +32,7 @@ def cuts_of(ghost: GhostLog, manifest: Manifest) -> dict[str, GhostCut]:
     Raises:
         Violation: A member named there never recorded.
     """
-    found: dict[str, GhostCut] = {}
+    cuts: dict[str, GhostCut] = {}
     for member in manifest.members:
         cut = ghost.cuts.get((member.session, manifest.epoch))
         if cut is None:
@@ -40,8 +40,8 @@ def cuts_of(ghost: GhostLog, manifest: Manifest) -> dict[str, GhostCut]:
                 "I7",
                 f"epoch {manifest.epoch} names session {member.session} of {member.participant}, which never recorded",
             )
-        found[member.participant] = cut
-    return found
+        cuts[member.participant] = cut
+    return cuts
 
 
 def check_channel_states(ghost: GhostLog, reader: EpochReader, forms: StateForms) -> int:

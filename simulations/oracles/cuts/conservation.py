@@ -1,13 +1,12 @@
-"""I5: a total that the workload never changes, such as money, adds up in each cut.
+"""Checks that a conserved total, such as the money in a bank, adds up in every epoch (invariant I5).
 
-A process (*life*) begins with its share of the total, or with what an epoch gave it. What all processes of an incarnation were given is what
-that epoch held (`simulations.oracles.recovery.rollbacks`). Processes that have died are not in the cut. What was sent to them is missing in
-it, and what came from them has been added; the ghost log knows both. So::
+Each process starts with its initial share of the total, or with what it restored from an epoch. Dead processes are not
+in the cut, so transfers to and from them are taken from the simulator's own record of all messages. The sum over
+states, mailboxes, channel states and unrouted messages must equal the members' shares, plus what they received from
+non-members, minus what they sent to non-members.
 
-    states + mailboxes + channel states + unrouted  =  shares of the members
-                                                     + taken from strangers - sent to strangers
-
-A sum does not prove that a cut is right. But this judge alone reads the stored values by their meaning.
+A correct sum does not prove that a cut is consistent, but this check interprets the stored values instead of only
+comparing bytes.
 """
 
 from __future__ import annotations
@@ -30,24 +29,25 @@ def check_conservation(cluster: SimulatedCluster, reader: EpochReader) -> None:
         Violation: I5.
     """
     workload, ghost, manifest = cluster.workload, cluster.ghost, reader.manifest
-    lines = {ghost.turns.line(member.session, manifest.incarnation) for member in manifest.members}
-    found = 0
+    # Streams name their ends by lineage: the first of the sessions that continue from one turn log.
+    lineages = {ghost.turns.line(member.session, manifest.incarnation) for member in manifest.members}
+    total = 0
     for agent in reader.agents():
-        found += workload.held(reader.state(agent).fields)
-        found += sum(map(workload.carried, reader.mailbox(agent)))
+        total += workload.held(reader.state(agent).fields)
+        total += sum(map(workload.carried, reader.mailbox(agent)))
     for channel in manifest.channels:
-        found += sum(map(workload.carried, reader.channel(channel.source, channel.target)))
+        total += sum(map(workload.carried, reader.channel(channel.source, channel.target)))
     expected = 0
     for member in manifest.members:
-        found += sum(map(workload.carried, reader.unrouted(member.participant)))
+        total += sum(map(workload.carried, reader.unrouted(member.participant)))
         expected += beginning(cluster, ghost.lives[member.session])
     for cut in cuts_of(ghost, manifest).values():
         for stream, count in cut.sent.items():
-            if stream.target_session not in lines:
+            if stream.target_session not in lineages:
                 expected -= sum(workload.carried_bytes(data) for data in stream.sent[:count])
         for stream, count in cut.received.items():
-            if stream.source_session not in lines:
+            if stream.source_session not in lineages:
                 expected += sum(workload.carried_bytes(data) for data in stream.sent[:count])
-    if found != expected:
-        raise Violation("I5", f"epoch {manifest.epoch} holds {found} of {expected}")
-    ghost.rollbacks.totals[manifest.epoch] = found
+    if total != expected:
+        raise Violation("I5", f"epoch {manifest.epoch} holds {total} of {expected}")
+    ghost.rollbacks.totals[manifest.epoch] = total

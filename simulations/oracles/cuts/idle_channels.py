@@ -1,6 +1,7 @@
-"""I60: the leader calls a channel idle only if its sender has recorded, and all that was sent before has arrived.
+"""Checks the channels that the leader declares idle, which need no marker (invariant I60).
 
-This is judged when the word arrives, so also in epochs that never commit.
+A channel is idle only if its sender has taken its cut and everything sent before that cut has arrived. The check runs
+when the leader's `AwaitMarkers` arrives, so it also covers epochs that never commit.
 """
 
 from __future__ import annotations
@@ -14,20 +15,22 @@ if TYPE_CHECKING:
     from simulations.cluster.participant import ParticipantLife
 
 
-def check_idle(life: ParticipantLife, word: AwaitMarkers) -> None:
-    """Judge what a participant is told."""
+def check_idle(life: ParticipantLife, message: AwaitMarkers) -> None:
+    """Check each incoming channel that the leader's message omits and thereby declares idle."""
     cuts, topology = life.cluster.ghost.cuts, life.machine.topology
-    own = cuts.get((word.session, word.epoch))
-    if own is None or topology is None or own.topology != topology.version or life.ghost.superseded:
+    own_cut = cuts.get((message.session, message.epoch))
+    if own_cut is None or topology is None or own_cut.topology != topology.version or life.ghost.superseded:
         return
     for member in topology.members:
         stream = life.ghost.incoming.get(member.id)
-        if stream is None or member.id in word.sources:
+        if stream is None or member.id in message.sources:
             continue
-        cut = cuts.get((member.session, word.epoch))
+        cut = cuts.get((member.session, message.epoch))
         if cut is None:
-            raise Violation("I60", f"epoch {word.epoch}, {stream}: called idle before its sender has recorded")
+            raise Violation("I60", f"epoch {message.epoch}, {stream}: called idle before its sender has recorded")
         sent = cut.sent.get(stream, 0)
         if stream.delivered < sent:
-            raise Violation("I60", f"epoch {word.epoch}, {stream}: called idle, {stream.delivered} of {sent} arrived")
-        life.cluster.probes.hit("cut.idle_not_empty" if own.received.get(stream, 0) < sent else "cut.idle_channel")
+            raise Violation(
+                "I60", f"epoch {message.epoch}, {stream}: called idle, {stream.delivered} of {sent} arrived"
+            )
+        life.cluster.probes.hit("cut.idle_not_empty" if own_cut.received.get(stream, 0) < sent else "cut.idle_channel")

@@ -1,4 +1,4 @@
-"""I7: a manifest has the members, sessions, agents and channels that the entry at the start of the epoch has fixed."""
+"""Checks that a manifest has the sessions, agents and channels that its epoch started with (invariant I7)."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 
 class StartedWith(NamedTuple):
-    """What the start entry has fixed, noted when the first replica applied it."""
+    """The membership when the first replica applied the epoch's start entry."""
 
     topology: int
     incarnation: int

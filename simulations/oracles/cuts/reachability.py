@@ -1,15 +1,15 @@
-"""I4: the recorded state is reachable from the state at the start, and reaches the state at the end.
+"""Checks that a snapshot is reachable from the initial state and can reach the final one (invariant I4).
 
-This is the theorem of 1985 as a program. Take what really happened, and move all events before a participant's cut in front of all events
-behind one. Within each group the order stays. If the cut is consistent, this is a possible history: each receive takes the first message of
-its channel, and after the first group states and channels are exactly the recorded ones.
+This executes the proof of the theorem in Chandy & Lamport 1985, section 3.4. Take the real event history and move all
+pre-cut events ahead of all post-cut events, keeping the order within each group. If the cut is consistent, the result
+is a valid history: each receive takes the first message of its channel, and after the first group the states and
+channels are exactly the recorded ones.
 
-The history starts with the incarnation: with fresh agents, or with what its epoch gave them.
+The history starts with the incarnation, that is, at cluster start or at the last rollback.
 
-A state here is a participant's part of the workload's total, with its mailboxes and unrouted messages. To send takes away what a message
-carries, and to receive adds it. Processes that are not members have no cut, so all that they did was before it.
-
-Source: Chandy & Lamport 1985, theorem of section 3.4 and its proof.
+A participant's state is reduced to its share of the workload's conserved total, including its mailboxes and unrouted
+messages. A send subtracts the message's amount and a receive adds it. Non-members have no cut, so all their events are
+pre-cut. Participants are identified by lineage: the first of the sessions that continue from one turn log.
 """
 
 from __future__ import annotations
@@ -32,16 +32,16 @@ def check_reachable(cluster: SimulatedCluster, reader: EpochReader) -> None:
     """
     manifest, workload = reader.manifest, cluster.workload
     epoch = manifest.epoch
-    of_session = {
-        each.session: cluster.ghost.turns.line(each.session, manifest.incarnation) for each in manifest.members
+    lineage_of = {
+        member.session: cluster.ghost.turns.line(member.session, manifest.incarnation) for member in manifest.members
     }
-    members = {of_session[member.session]: member.participant for member in manifest.members}
+    members = {lineage_of[member.session]: member.participant for member in manifest.members}
     sent: dict[Stream, int] = {}
-    taken: dict[Stream, int] = {}
+    received: dict[Stream, int] = {}
     lives = cluster.ghost.lives
-    held = {of_session[member.session]: beginning(cluster, lives[member.session]) for member in manifest.members}
+    balances = {lineage_of[member.session]: beginning(cluster, lives[member.session]) for member in manifest.members}
     cut: set[int] = set()
-    later: list[tuple[str, Stream, int, int]] = []
+    post_cut_events: list[tuple[str, Stream, int, int]] = []
     for kind, line, stream, first, count in cluster.ghost.history:
         if kind == "cut":
             if first == epoch:
@@ -51,19 +51,19 @@ def check_reachable(cluster: SimulatedCluster, reader: EpochReader) -> None:
         if stream.incarnation != manifest.incarnation:
             continue  # events of an older incarnation were undone, except for what the epoch holds
         if line in cut:
-            later.append((kind, stream, first, count))
+            post_cut_events.append((kind, stream, first, count))
             continue
-        _apply(epoch, kind, stream, first, count, sent, taken, "before the cut")
-        if line in held:
+        _apply(epoch, kind, stream, first, count, sent, received, "before the cut")
+        if line in balances:
             amount = sum(map(workload.carried_bytes, stream.sent[first : first + count]))
-            held[line] += amount if kind == "recv" else -amount
-    _compare(cluster, reader, members, held, sent, taken)
-    for kind, stream, first, count in later:
-        _apply(epoch, kind, stream, first, count, sent, taken, "behind the cut")
+            balances[line] += amount if kind == "recv" else -amount
+    _compare(cluster, reader, members, balances, sent, received)
+    for kind, stream, first, count in post_cut_events:
+        _apply(epoch, kind, stream, first, count, sent, received, "after the cut")
 
 
 def beginning(cluster: SimulatedCluster, life: GhostLife) -> int:
-    """The part of the total that a process had when its incarnation began, and that resumed agents have brought."""
+    """Return a process's opening share of the conserved total, plus that of agents handed over to it since."""
     return cluster.workload.share(life.name) if life.opening is None else life.opening + life.arrived
 
 
@@ -74,40 +74,40 @@ def _apply(
     first: int,
     count: int,
     sent: dict[Stream, int],
-    taken: dict[Stream, int],
+    received: dict[Stream, int],
     where: str,
 ) -> None:
     if kind == "send":
         sent[stream] = sent.get(stream, 0) + count
         return
-    if taken.get(stream, 0) != first or first + count > sent.get(stream, 0):
+    if received.get(stream, 0) != first or first + count > sent.get(stream, 0):
         raise Violation(
             "I4",
             f"epoch {epoch}, {stream}: message {first} is received {where}, {sent.get(stream, 0)} are sent and "
-            f"{taken.get(stream, 0)} taken there",
+            f"{received.get(stream, 0)} taken there",
         )
-    taken[stream] = first + count
+    received[stream] = first + count
 
 
 def _compare(
     cluster: SimulatedCluster,
     reader: EpochReader,
     members: dict[int, str],
-    held: dict[int, int],
+    balances: dict[int, int],
     sent: dict[Stream, int],
-    taken: dict[Stream, int],
+    received: dict[Stream, int],
 ) -> None:
     manifest, workload = reader.manifest, cluster.workload
-    lines = {participant: line for line, participant in members.items()}
+    lineages = {participant: line for line, participant in members.items()}
     for channel in manifest.channels:
         stream = cluster.ghost.stream(
             channel.source,
-            lines[channel.source],
+            lineages[channel.source],
             channel.target,
-            lines[channel.target],
+            lineages[channel.target],
             manifest.incarnation,
         )
-        between = stream.sent[taken.get(stream, 0) : sent.get(stream, 0)]
+        between = stream.sent[received.get(stream, 0) : sent.get(stream, 0)]
         recorded = reader.channel(channel.source, channel.target)
         if len(between) != len(recorded) or sum(map(workload.carried_bytes, between)) != sum(
             map(workload.carried, recorded)
@@ -117,12 +117,13 @@ def _compare(
                 f"epoch {manifest.epoch}, {stream}: {len(recorded)} recorded, {len(between)} in the sorted history",
             )
     for member in manifest.members:
-        found = sum(map(workload.carried, reader.unrouted(member.participant)))
+        total = sum(map(workload.carried, reader.unrouted(member.participant)))
         for agent in member.agents:
-            found += workload.held(reader.state(agent).fields)
-            found += sum(map(workload.carried, reader.mailbox(agent)))
-        if found != held[lines[member.participant]]:
+            total += workload.held(reader.state(agent).fields)
+            total += sum(map(workload.carried, reader.mailbox(agent)))
+        if total != balances[lineages[member.participant]]:
             raise Violation(
                 "I4",
-                f"epoch {manifest.epoch}, {member.participant}: {found} recorded, {held[lines[member.participant]]} in the sorted history",
+                f"epoch {manifest.epoch}, {member.participant}: {total} recorded, "
+                f"{balances[lineages[member.participant]]} in the sorted history",
             )

@@ -1,11 +1,10 @@
-"""I5, for conversations: at each cut both sides' transcripts fit together, with what is on its way between them.
+"""Checks that both transcripts of a conversation agree with the messages in flight at a cut (invariant I5).
 
-Both sides know a talk by its name. Its utterances are numbered from 0. Each side has a transcript: the number of utterances that it knows, and
-the texts of the last ones. If the sides take turns, exactly one of them has to speak, or one utterance is on its way. So one transcript is the
-beginning of the other. The missing utterances ``behind .. ahead - 1`` must be in the recorded channel or mailbox, once, in order and with the
-same texts.
+Utterances are numbered from 0. Each side stores how many it knows and the texts of the latest ones. If the sides
+alternate, either exactly one has the floor or one utterance is in flight. One transcript is therefore a prefix of the
+other. The missing utterances must be in the recorded channel or mailbox, once, in order and with the same texts.
 
-This judge looks at no sequence numbers and no markers. It finds what a reader of the two transcripts would notice.
+The check uses no sequence numbers or markers. It finds what a reader of the two transcripts would notice.
 """
 
 from __future__ import annotations
@@ -23,9 +22,9 @@ class Side(NamedTuple):
 
     who: str
     known: int
-    """Utterances that it knows."""
+    """Number of utterances that this side knows."""
     last: Sequence[str]
-    """Texts of the last of them."""
+    """Texts of the latest utterances."""
     floor: bool = False
     """This side has to speak next."""
 
@@ -43,7 +42,7 @@ def check_talk(epoch: int, name: str, one: Side, other: Side, on_its_way: Sequen
 
     Args:
         epoch: For the text.
-        name: Of the talk.
+        name: The conversation's name.
         one: One side; in a lecture, the speaker.
         other: The other side.
         on_its_way: Utterances between them, in the order in which they will be heard.
@@ -58,8 +57,8 @@ def check_talk(epoch: int, name: str, one: Side, other: Side, on_its_way: Sequen
     if turns and len(on_its_way) + one.floor + other.floor != 1:
         floors = [side.who for side in (one, other) if side.floor]
         raise _violation(epoch, name, f"the floor is with {floors or 'nobody'}, and {len(on_its_way)} are on their way")
-    numbers = [said.number for said in on_its_way]
-    # A listener that was started again begins with what was said to the new process, not to the old one.
+    numbers = [utterance.number for utterance in on_its_way]
+    # A restarted listener only receives what was sent to its new process.
     first = behind.known if turns or behind.known else ahead.known - len(numbers)
     if numbers != list(range(first, ahead.known)):
         raise _violation(
@@ -67,14 +66,16 @@ def check_talk(epoch: int, name: str, one: Side, other: Side, on_its_way: Sequen
             name,
             f"{ahead.who} knows {ahead.known} utterances and {behind.who} {behind.known}; on their way are {numbers}",
         )
-    for said in on_its_way:
-        if said.to != behind.who:
-            raise _violation(epoch, name, f"utterance {said.number} is on its way to {said.to}, which has said it")
-    for number, text in [*_numbered(behind), *((said.number, said.text) for said in on_its_way)]:
-        its = dict(_numbered(ahead)).get(number, text)
-        if its != text:
+    for utterance in on_its_way:
+        if utterance.to != behind.who:
             raise _violation(
-                epoch, name, f"utterance {number} is {text!r} for {behind.who} and {its!r} for {ahead.who}"
+                epoch, name, f"utterance {utterance.number} is on its way to {utterance.to}, which has said it"
+            )
+    for number, text in [*_numbered(behind), *((said.number, said.text) for said in on_its_way)]:
+        expected = dict(_numbered(ahead)).get(number, text)
+        if expected != text:
+            raise _violation(
+                epoch, name, f"utterance {number} is {text!r} for {behind.who} and {expected!r} for {ahead.who}"
             )
 
 

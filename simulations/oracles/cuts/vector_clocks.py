@@ -1,4 +1,4 @@
-"""I3: for all p, q of a cut, what p knows of q is no more than what q had done: VC_p[q] <= VC_q[q].
+"""Checks a cut with vector clocks: VC_p[q] <= VC_q[q] for all participants p and q (invariant I3).
 
 The clocks tick at turns and deliveries and travel with messages in the ghost log; no position of a channel is used.
 """
@@ -23,9 +23,10 @@ def check_vector_clocks(ghost: GhostLog, manifest: Manifest) -> None:
     """
     cuts = cuts_of(ghost, manifest)
     for name, cut in cuts.items():
-        for other, its in cuts.items():
-            knows, had = cut.clock.get(its.line, 0), its.clock.get(its.line, 0)
-            if knows > had:
+        for other, other_cut in cuts.items():
+            observed, recorded = cut.clock.get(other_cut.line, 0), other_cut.clock.get(other_cut.line, 0)
+            if observed > recorded:
                 raise Violation(
-                    "I3", f"epoch {manifest.epoch}: {name} knows moment {knows} of {other}, which recorded at {had}"
+                    "I3",
+                    f"epoch {manifest.epoch}: {name} knows moment {observed} of {other}, which recorded at {recorded}",
                 )

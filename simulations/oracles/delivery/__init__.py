@@ -1,1 +1,1 @@
-"""Judges of messages, steps and outputs: each once, in order, and no output that could still be undone."""
+"""Oracles for the exactly-once, ordered delivery of messages, steps and outputs."""

@@ -1,4 +1,4 @@
-"""I6 for receivers: each number of a source arrives once, in order, with its header and bytes.
+"""Checks that numbered messages reach their receiver once, in order and intact (invariant I6).
 
 A receiver counts errors in its own state. This judge reads the counts at each cut.
 """
@@ -22,12 +22,12 @@ GAP_MAX: Final = 1_000
 
 
 def arrived(next_of: MutableMapping[int, int], gaps: MutableMapping[str, int], source: int, number: int) -> str:
-    """Note that a number of a source has arrived.
+    """Record the arrival of a numbered message.
 
     Args:
         next_of: Source -> the number that comes next; part of the receiver's state.
         gaps: ``source:number`` of missing numbers; part of the receiver's state.
-        source: Any number may be the first one of a source, which may have been at work before.
+        source: The sender. Its first number is arbitrary, because it may have started before the receiver.
         number: The number that has arrived.
 
     Returns:
@@ -53,6 +53,6 @@ def check_arrival(where: str, fields: dict[str, Any]) -> None:
         Violation: I6.
     """
     counts = {**fields, "lost": len(fields.get("gaps", ()))}
-    for what, words in WRONG.items():
-        if counts.get(what):
-            raise Violation("I6", f"{where}: {counts[what]} {words}")
+    for problem, description in WRONG.items():
+        if counts.get(problem):
+            raise Violation("I6", f"{where}: {counts[problem]} {description}")

@@ -1,4 +1,8 @@
-"""I44 and I45 for the workload `calls`: each call is handled once and has one answer, and a reply is never taken back."""
+"""Checks request-reply calls in the `calls` workload (invariants I44 and I45).
+
+Callers send named `Draw` requests and get a number back. The callee stores it in its `given` field, and a calling agent
+in `got`. Each call must be handled once and have one answer, and a reply to an external caller must never be undone.
+"""
 
 from __future__ import annotations
 
@@ -24,10 +28,10 @@ ANSWERED_NS: Final = 40 * SECOND
 
 
 class CallJudge:
-    """The judge of one run.
+    """Checks the calls of one run.
 
     Args:
-        agents: How many there are in all.
+        agents: Total number of agents.
         logged: Whether turns are logged.
     """
 
@@ -36,12 +40,12 @@ class CallJudge:
         self._logged = logged
         self._noted: list[Violation] = []
         self._saved: set[tuple[str, int]] = set()
-        """Draws with their numbers, in any epoch."""
+        """Every (request name, number) that any epoch has stored."""
         self._replies: dict[tuple[int, str], int] = {}
-        """By incarnation and token. An operator's restore may go back behind a reply."""
+        """(incarnation, idempotency key) -> reply. Per incarnation, because an operator's restore may undo a reply."""
 
     def expect(self, holds: bool, otherwise: str, invariant: str = "I44") -> None:  # noqa: FBT001 - as assert
-        """Note a violation. Raised in a handler, it would count as the failure of its turn."""
+        """Record a violation for later. Raising it inside a handler would only fail that turn."""
         if not holds:
             self._noted.append(Violation(invariant, otherwise))
 
@@ -51,19 +55,19 @@ class CallJudge:
             raise self._noted[0]
 
     def replied(self, incarnation: int, token: str, outcome: Outcome) -> None:
-        """A caller outside has stopped waiting."""
+        """Check the outcome of an external call."""
         self.expect(outcome.state not in {FAILED, NO_REPLY}, f"call {token}: {outcome.reason}", "I45")
         if outcome.answer is not None:
             self.replied_with(incarnation, token, msgspec.msgpack.decode(outcome.answer.value))
 
     def replied_with(self, incarnation: int, token: str, number: int) -> None:
-        """A caller outside has its reply. Incarnation 0: it is not known in which one that was given."""
+        """Check the reply to an external call. `incarnation` is 0 if unknown."""
         first = self._replies.setdefault((incarnation, token), number) if incarnation else number
         self.expect(first == number, f"call {token} has the replies {first} and {number}", "I45")
         self.expect(self._logged or (token, number) in self._saved, f"no epoch has the reply to {token}", "I45")
 
     def check_epoch(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
-        """No draw was handled twice, callers have what was given, and each open call has one message on its way.
+        """Check that no request was handled twice, answers match, and each open call has one message in flight.
 
         Raises:
             Violation: I44, I45.
@@ -85,10 +89,10 @@ class CallJudge:
         for name, number in given:
             reply = self._replies.get((reader.manifest.incarnation, name), number)
             self.expect((name, reply) in pairs, f"{where} has {number} for {name}, and the reply was {reply}", "I45")
-        # Otherwise the other side may be suspended, which this reader does not see.
+        # The remaining checks need both sides of each call, and this reader does not see suspended agents.
         if len(states) == self._agents and not cluster.handovers.suspended_in(reader.manifest.epoch):
-            # An agent that was given up takes along its list of answers, and the requests in its mailbox.
-            given_up = any(each.dropped for each in cluster.placements.begun.values())
+            # An abandoned agent's answers and queued requests disappear with it.
+            given_up = any(start.dropped for start in cluster.placements.begun.values())
             got = {pair for state in states for pair in state.get("got", {}).items()}
             unknown = sorted(got.difference(self._saved if given_up else given))
             self.expect(not unknown, f"{where}: nobody has given the answers {unknown}")
@@ -97,20 +101,20 @@ class CallJudge:
         self.raise_noted()
 
     def _check_open(self, cluster: SimulatedCluster, reader: EpochReader, where: str) -> None:
-        on_way = Counter(
+        in_flight = Counter(
             decode_answer(message.body).request if message.type == ANSWER_TYPE else message.id
             for message in messages_in(reader)
         )
         for agent in reader.agents():
             for entry in (entry for entry in reader.journal(agent) if entry.kind == CALL):
                 cluster.probes.hit("call.in_cut")
-                wanted, found = int(decode_note(entry.result).answer is None), on_way[entry.key]
+                expected, actual = int(decode_note(entry.result).answer is None), in_flight[entry.key]
                 self.expect(
-                    found == wanted, f"{where}: a call of {agent} has {found} messages on the way, not {wanted}"
+                    actual == expected, f"{where}: a call of {agent} has {actual} messages on the way, not {expected}"
                 )
 
     def demand_answered(self, cluster: SimulatedCluster) -> None:
-        """In a healed world every turn ends.
+        """Require every turn to finish once the faults have ended.
 
         Raises:
             LivenessViolation: I44.
@@ -125,7 +129,7 @@ class CallJudge:
 
 
 def messages_in(reader: EpochReader) -> Iterator[Envelope]:
-    """All messages of an epoch that are on their way."""
+    """Yield all undelivered or unhandled messages of an epoch."""
     for agent in reader.agents():
         yield from reader.mailbox(agent)
     for channel in reader.manifest.channels:

@@ -1,11 +1,15 @@
-"""I47: an order to cancel holds, and hits nothing else. The evidence is what users, handlers and tools have seen.
+"""Checks that a cancellation is durable and affects only its target (invariant I47).
 
-* A job that an acknowledged order has hit never ends as done. A run of it that begins later calls tools only to tidy up.
-* A job that no order can have meant is never cancelled, and is done in the end.
-* A handler that has booked, and that tidies up, refunds if its job is not done. Each effect happens once.
-* What a job has committed before it booked stays.
-* A run that sees the cancellation has come to a booking that has happened, and has its result if a later call rests on that.
-* The model gives no answer to a run that has seen the cancellation.
+Each job is one input whose handler books something, and may refund it as cleanup when cancelled. The evidence is what
+users, handlers and tools observed.
+
+* A job whose cancellation was acknowledged never completes. Later runs of it call tools only to clean up.
+* A job that no request can have targeted is never cancelled, and eventually completes.
+* A handler with cleanup code refunds its booking if the job does not complete. Each effect happens once.
+* What a job committed before booking is kept.
+* A run that sees the cancellation has reached any booking that was made, and has its result if a later call depends on
+  it.
+* The model does not answer a run that has seen the cancellation.
 """
 
 from __future__ import annotations
@@ -28,7 +32,7 @@ TIDIED: Final = "tidied"
 
 
 class Booking(IntEnum):
-    """How far a job's booking is."""
+    """The progress of a job's booking."""
 
     NONE = 0
     BEGUN = 1
@@ -37,16 +41,16 @@ class Booking(IntEnum):
 
 @dataclass(slots=True)
 class Job:
-    """What is known of one input."""
+    """One input, whether its handler cleans up and commits, and its cancellation status."""
 
     agent: str
     tidies: bool
     commits: bool
     acknowledged: bool = False
     meant: bool = False
-    """Some order may have named it."""
+    """A cancellation request may have targeted it."""
     hit: bool = False
-    """An order has named it, and was acknowledged."""
+    """A cancellation request matched it and was acknowledged."""
 
 
 @dataclass(slots=True)
@@ -55,23 +59,23 @@ class JobRun:
 
     name: str
     late: bool
-    """It began when the job was hit already."""
+    """The run started after the job's cancellation was acknowledged."""
     cancelled: bool = False
     knows: Booking = Booking.NONE
     insures: bool = False
-    """It has come to the call that runs beside the booking."""
+    """The run has reached the `insure` call, which is concurrent with the booking."""
     in_doubt: bool = False
-    """It has come to a tool that cannot be called again, and so knows that it cannot tell what that has done."""
+    """The run has reached a non-repeatable tool whose outcome is unknown."""
 
 
 class CancelJudge:
-    """The judge of one simulated run."""
+    """Checks the cancellations of one run."""
 
     def __init__(self, cluster: SimulatedCluster) -> None:
         self._cluster = cluster
         self._random = stream(cluster.options.seed, "cancel judge")
         self._tokens: dict[str, str] = {}
-        """Effect -> the token with which it has happened."""
+        """Effect -> the id of the step that performed it."""
         self.jobs: dict[str, Job] = {}
 
     def note(self, kind: str, text: str) -> None:
@@ -79,20 +83,20 @@ class CancelJudge:
         self._cluster.trace.note(self._cluster.world.now, "cancels", kind, text)
 
     def may_mean(self, agent: str) -> list[Job]:
-        """An order without a token is given. It may mean any job so far. Returns those that no other order may have meant."""
-        found = [job for job in self.jobs.values() if job.agent == agent and not job.meant]
-        for job in found:
+        """Record a request that names no job, and so may cancel any of the agent's. Return the newly targeted jobs."""
+        untargeted = [job for job in self.jobs.values() if job.agent == agent and not job.meant]
+        for job in untargeted:
             job.meant = True
-        return found
+        return untargeted
 
     def hit(self, name: str) -> None:
-        """An order is acknowledged, and has found this job."""
+        """Record that an acknowledged cancellation matched this job."""
         self.note("Hit", name)
         self._cluster.probes.hit("cancel.hit")
         self.jobs[name].meant = self.jobs[name].hit = True
 
     def begins(self, name: str) -> JobRun:
-        """A handler begins."""
+        """Record the start of a handler run."""
         self.note("Runs", name)
         run = JobRun(name, late=name in self.jobs and self.jobs[name].hit)
         if run.late:
@@ -100,13 +104,13 @@ class CancelJudge:
         return run
 
     def cancelled(self, run: JobRun) -> None:
-        """A handler has seen the cancellation."""
+        """Check that a cancellation seen by a handler was requested."""
         self.note("Cancelled", run.name)
         run.cancelled = True
-        self.expect(self.jobs[run.name].meant, f"{run.name} is cancelled, and no order has meant it")
+        self.expect(self.jobs[run.name].meant, f"{run.name} is cancelled, but no request targeted it")
 
     def check_knowledge(self, run: JobRun) -> None:
-        """A handler that notes what it has seen is about to tidy up."""
+        """Before cleanup, check that the handler knows about the effects that its job has had."""
         if run.in_doubt:
             return
         self.expect(run.insures or f"insure {run.name}" not in self._tokens, f"{run.name} forgets that it has insured")
@@ -117,7 +121,7 @@ class CancelJudge:
                 )
 
     def called(self, run: JobRun, tool: str, token: str) -> None:
-        """A run calls a tool."""
+        """Check a tool call."""
         self.note("Tool", f"{tool} {run.name} {token}")
         self.expect(tool == "refund" or not run.late, f"{run.name} was cancelled, comes back, and calls {tool}")
         first = self._tokens.setdefault(f"{tool} {run.name}", token)
@@ -130,22 +134,22 @@ class CancelJudge:
             Violation: I47.
         """
         for name, job in self.jobs.items():
-            end, problem = ends.get(name), ""
-            if job.hit and end == DONE:
+            outcome, problem = ends.get(name), ""
+            if job.hit and outcome == DONE:
                 problem = "was cancelled, and is done"
-            elif job.acknowledged and not job.meant and end != DONE:
-                problem = "is not done, and no order has meant it"
-            elif job.tidies and f"book {name}" in self._tokens and end in {None, BEGUN}:
+            elif job.acknowledged and not job.meant and outcome != DONE:
+                problem = "is not done, although it was never cancelled"
+            elif job.tidies and f"book {name}" in self._tokens and outcome in {None, BEGUN}:
                 problem = "has booked, and is cancelled without its refund"
-            elif job.commits and f"book {name}" in self._tokens and end is None:
+            elif job.commits and f"book {name}" in self._tokens and outcome is None:
                 problem = "has lost what it had committed"
-            elif (f"refund {name}" in self._tokens) != (end == TIDIED):
-                problem = f"has ended as {end}, which does not fit its refunds"
+            elif (f"refund {name}" in self._tokens) != (outcome == TIDIED):
+                problem = f"has ended as {outcome}, which does not fit its refunds"
             if problem:
                 raise Violation("I47", f"{name} {problem}")
 
     def expect(self, holds: bool, text: str) -> None:  # noqa: FBT001 - a condition
-        """End the run if it does not hold. An exception here would only fail a turn or a step."""
+        """Schedule a violation unless the condition holds. Raising here would only fail a turn or a step."""
         if not holds:
             world = self._cluster.world
             world.at(world.now, self._random, _fail, Violation("I47", text))

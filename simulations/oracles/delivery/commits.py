@@ -1,4 +1,4 @@
-"""P7 for `Context.commit`. The evidence is what handlers see: their state, their counts and the ids of their messages.
+"""Checks `Context.commit`, which splits the handling of one message (a job) into several turns (promise P7).
 
 * A handler that runs again starts with the state of exactly as many commits as ``ctx.committed`` says.
 * No other message is handled between two turns of one message.
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class CommitJudge:
-    """The judge of one simulated run."""
+    """Checks the states, commit counts and message ids that handlers observe in one run."""
 
     def __init__(self, cluster: SimulatedCluster) -> None:
         self._world = cluster.world
@@ -28,22 +28,22 @@ class CommitJudge:
         self._sent: dict[bytes, str] = {}
 
     def turn_begins(self, job: str, committed: int, rounds: Sequence[int]) -> None:
-        """A turn of a job begins. Each earlier one has added its number to `rounds`."""
+        """Check the state at the start of a turn. Each earlier turn of the job has appended its number to `rounds`."""
         self._expect([*rounds] == [*range(committed)], f"job {job} has {committed} commits, and the state of {rounds}")
 
     def other_message(self, agent: str, job: str) -> None:
-        """An agent handles a message that is no job. Its state says that it is within this job; "": within none."""
+        """Check that another message does not interrupt a job. `job` is the agent's job in progress, or ""."""
         self._expect(not job, f"{agent} handles another message between two turns of job {job}")
 
     def arrived(self, job: str, number: int, identity: bytes, before: int) -> None:
-        """The message of a job's turn is handled by an agent that has had so many of this job before."""
-        what = f"the message of turn {number} of job {job}"
-        self._expect(number == before, f"{what} arrives after {before} others")
-        self._expect(self._ids.setdefault(what, identity) == identity, f"{what} has another id than before")
-        self._expect(self._sent.setdefault(identity, what) == what, f"{what} has the id of {self._sent[identity]}")
+        """Check the message sent by turn `number` of a job. Its receiver has handled `before` messages of that job."""
+        label = f"the message of turn {number} of job {job}"
+        self._expect(number == before, f"{label} arrives after {before} others")
+        self._expect(self._ids.setdefault(label, identity) == identity, f"{label} has another id than before")
+        self._expect(self._sent.setdefault(identity, label) == label, f"{label} has the id of {self._sent[identity]}")
 
     def _expect(self, holds: bool, text: str) -> None:  # noqa: FBT001 - a condition
-        """An exception here would only fail a turn."""
+        """Schedule a violation unless the condition holds. Raising here would only fail a turn."""
         if not holds:
             self._world.at(self._world.now, self._random, _fail, Violation("P7", text))
 

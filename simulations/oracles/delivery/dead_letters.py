@@ -1,6 +1,7 @@
-"""I41 and I42 for the workload `failing`: no failed message leaves sight, and what an operator was promised holds.
+"""Checks retries and dead letters in the `failing` workload.
 
-That epochs, rollbacks and logs give back the very dead letters is judged with the rest of an agent, by `Failed`.
+No failed message may disappear (invariant I41), and an operator's decision that was reported as durable must survive
+(I42). Other oracles use `Failed` to check that epochs, rollbacks and logs restore the same dead letters.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
     from simulations.cluster.participant import ParticipantLife
 
 MENDED_NS: Final = 120 * SECOND
-"""Twice the longest pause of the default policy."""
+"""Twice the longest backoff of the default failure policy."""
 
 
 class Failed(NamedTuple):
@@ -38,26 +39,26 @@ class Failed(NamedTuple):
 
     @classmethod
     def of(cls, host: AgentHost) -> Failed:
-        """As they are now."""
+        """Capture an agent's current dead letters and stopped flag."""
         return cls(host.letters.all(), host.dead)
 
     def renamed(self, renames: Mapping[str, str]) -> Failed:
-        """As a rollback with these new names must give them back."""
+        """Return the expected value after a rollback that renames agents."""
         replace = msgspec.structs.replace
 
         def called(message: Envelope) -> Envelope:
             source, target = (renames.get(name, name) for name in (message.source, message.target))
             return replace(message, source=source, target=target)
 
-        return Failed(tuple(replace(each, message=called(each.message)) for each in self.letters), self.stopped)
+        return Failed(tuple(replace(letter, message=called(letter.message)) for letter in self.letters), self.stopped)
 
     def check(self, where: str, found: Failed) -> None:
-        """Raise I41 if something else is found."""
+        """Raise a violation of I41 if the actual value differs from this one."""
         if found.stopped != self.stopped:
             raise Violation("I41", f"{where}: stopped is {found.stopped}, and was {self.stopped}")
         if found.letters != self.letters:
             counts = f"{len(found.letters)} dead letters, there were {len(self.letters)}"
-            raise Violation("I41", f"{where}: {counts}, or they are others")
+            raise Violation("I41", f"{where}: {counts}, or their contents differ")
 
 
 class FailureJudge:
@@ -72,13 +73,13 @@ class FailureJudge:
         self._job = job
         self._unordered = unordered
         self._noted: list[Violation] = []
-        """Found inside of the product's calls, where an exception would count as the failure of a handler."""
+        """Violations to raise later. Raising them inside a handler would only fail that turn."""
         self._attempts: dict[tuple[int, int, bytes], int] = {}
         """Session, incarnation and message -> when its last attempt began."""
         self._tokens: dict[str, str] = {}
         self._dropped: set[tuple[str, int]] = set()
         self._promised: set[tuple[int, Letter]] = set()
-        """Dead letters about which a decision was called durable, with the incarnation."""
+        """(incarnation, dead letter) for each decision that was reported as durable."""
 
     def raise_noted(self) -> None:
         """Raise the first violation that was noted."""
@@ -86,7 +87,7 @@ class FailureJudge:
             raise self._noted[0]
 
     def attempt(self, life: ParticipantLife, ctx: Context, backoff: Backoff) -> None:
-        """A handler begins. Unless a restart or a rollback came between, it has had its pause."""
+        """Check that a retry waited for its backoff, unless a restart or rollback intervened."""
         key = (life.ghost.session, life.ghost.incarnation, ctx.message_id)
         before, self._attempts[key] = self._attempts.get(key), life.now
         if ctx.attempt == 1:
@@ -97,11 +98,13 @@ class FailureJudge:
             self._noted.append(Violation("I41", f"{ctx.self_id}: attempt {ctx.attempt} after {life.now - before} ns"))
 
     def carried_out(self, what: str, token: str) -> None:
-        """The service has done something."""
+        """Check that the external service performs an action under only one step id."""
         if self._tokens.setdefault(what, token) != token:
             self._noted.append(Violation("I29", f"{what} was done with token {self._tokens[what]} and with {token}"))
 
-    async def decided(self, life: ParticipantLife, what: DecideLetters | ResumeAgent, about: Sequence[Letter]) -> None:
+    async def decided(
+        self, life: ParticipantLife, decision: DecideLetters | ResumeAgent, letters: Sequence[Letter]
+    ) -> None:
         """Pass an operator's decision on, and judge the answer.
 
         Raises:
@@ -109,24 +112,24 @@ class FailureJudge:
         """
         cluster, session, incarnation = life.cluster, life.ghost.session, life.ghost.incarnation
         probe = "agent.resumed"
-        if isinstance(what, DecideLetters):
-            probe = "letter.retried" if what.retry else "letter.dropped"
-            if not what.retry:
-                self._dropped.update(self._named(letter.message) for letter in about)
+        if isinstance(decision, DecideLetters):
+            probe = "letter.retried" if decision.retry else "letter.dropped"
+            if not decision.retry:
+                self._dropped.update(self._named(letter.message) for letter in letters)
         earlier = set(cluster.ghost.cuts)
-        answer = await life.consult(what)
-        if answer.code or not (done := msgspec.json.decode(answer.body))["count"]:
+        answer = await life.consult(decision)
+        if answer.code or not (result := msgspec.json.decode(answer.body))["count"]:
             return
-        cluster.probes.hit(probe if done["durable"] else "letter.decision_not_durable")
-        if not done["durable"]:
+        cluster.probes.hit(probe if result["durable"] else "letter.decision_not_durable")
+        if not result["durable"]:
             return
-        self._promised.update((incarnation, letter) for letter in about)
-        since = [cut[1] for cut in cluster.ghost.cuts if cut[0] == session and cut not in earlier]
-        if not cluster.options.turns and "committed" not in map(cluster.oracles.history.states.get, since):
-            raise Violation("I42", f"{life.name} calls {what} durable, and no committed epoch has it")
+        self._promised.update((incarnation, letter) for letter in letters)
+        later_epochs = [cut[1] for cut in cluster.ghost.cuts if cut[0] == session and cut not in earlier]
+        if not cluster.options.turns and "committed" not in map(cluster.oracles.history.states.get, later_epochs):
+            raise Violation("I42", f"{life.name} calls {decision} durable, and no committed epoch has it")
 
     def begins(self, life: ParticipantLife) -> None:
-        """Agents start. In the same incarnation they come from a log, which has all that was called durable."""
+        """When agents start, check that no dead letter has returned after a durable decision in this incarnation."""
         for letter in (letter for host in life.hosts for letter in host.letters.all()):
             life.cluster.probes.hit("letter.came_back")
             if (life.ghost.incarnation, letter) in self._promised:
@@ -142,19 +145,19 @@ class FailureJudge:
         for agent in reader.agents():
             where, fields = f"epoch {reader.manifest.epoch}, {agent}", reader.state(agent).fields
             done: dict[str, list[int]] = fields.get("done", {})
-            left = (*reader.mailbox(agent), *(letter.message for letter in reader.dead_letters(agent)))
-            found = Counter(self._named(message) for message in left if message.type == self._job.__name__)
-            found.update((origin, number) for origin, numbers in done.items() for number in numbers)
-            if twice := [job for job, count in found.items() if count > 1]:
+            unhandled = (*reader.mailbox(agent), *(letter.message for letter in reader.dead_letters(agent)))
+            counts = Counter(self._named(message) for message in unhandled if message.type == self._job.__name__)
+            counts.update((origin, number) for origin, numbers in done.items() for number in numbers)
+            if twice := [job for job, count in counts.items() if count > 1]:
                 raise Violation("I41", f"{where}: jobs {twice} are there twice")
             own = ((fields["origin"], number) for number in range(0, fields.get("made", 0), 2))
-            if lost := [job for job in own if job not in found and job not in self._dropped]:
+            if lost := [job for job in own if job not in counts and job not in self._dropped]:
                 raise Violation("I41", f"{where}: jobs {lost} are nowhere, and nobody has dropped them")
             if not agent.startswith(self._unordered) and any(numbers != sorted(numbers) for numbers in done.values()):
                 raise Violation("I41", f"{where}: a job has overtaken a failed one of its sender: {done}")
 
     def demand_mended(self, cluster: SimulatedCluster) -> None:
-        """When the service is back, retries and the operator leave nothing that has failed.
+        """Require retries and the operator to clear all failures once the service is available again.
 
         Raises:
             LivenessViolation: I41.

@@ -1,8 +1,8 @@
-"""I29: an effect is done once, and its agent remembers it rightly.
+"""Checks that each external effect happens once and that its agent stores the right result (invariant I29).
 
-The log of the outside world refuses an effect that was done before. This judge compares the two at each cut: a recorded state must have counted
-exactly the effects that its agent has done, without those of a turn that was running at the cut. These worlds have no rollbacks, so an agent's
-count starts with its process.
+The simulated external service itself rejects a repeated effect. At each cut, this oracle checks that an agent's state
+counts exactly the effects that it performed, excluding those of a turn still running. These runs have no rollbacks, so
+an agent's count starts with its process.
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ def check_effects(
     """Judge one agent of one manifest.
 
     Args:
-        cluster: For the cuts.
-        effects: What was done outside.
-        reader: Of the epoch.
-        agent: Whose.
+        cluster: The simulated cluster.
+        effects: The external service's log of effects.
+        reader: The epoch's reader.
+        agent: The agent's id.
         fields: Its recorded state, with ``calls`` and ``receipts``.
 
     Raises:
@@ -49,7 +49,7 @@ def check_recorded(
 
     Args:
         where: For the text.
-        done: Outside, so far.
+        done: The effects that the agent has performed so far.
         fields: With ``calls`` and ``receipts``.
         at: Instant of the cut.
         running: Message of the turn that may have been running at the cut.

@@ -1,7 +1,8 @@
-"""I46: once a new host has asked the bank about a step of an agent, no former host begins a charge for that agent.
+"""Checks that effect leases fence an agent's former host (invariant I46).
 
-The new host acts on the bank's answer. With effect ledgers on own disks, nothing but the lease keeps a former host from
-making that answer wrong. This judge needs no order to be charged twice, which takes a rare race.
+A new host resolves a step in doubt by asking the bank whether the charge happened, and acts on the answer. After that,
+no former host may start a charge for the agent. With effect ledgers on local disks, only the lease prevents this. The
+check does not need an actual double charge, which would take a rare race.
 """
 
 from __future__ import annotations
@@ -24,12 +25,12 @@ class FormerHosts:
         """Agent -> the newest incarnation in which the bank was asked about a step of it, and by whom."""
 
     def asks(self, life: ParticipantLife) -> None:
-        """A resolver is called."""
+        """Record that a resolver queries the bank."""
         agent = _agent()
         self._asked[agent] = max(self._asked.get(agent, (0, "")), (int(life.machine.incarnation), life.name))
 
     def charges(self, life: ParticipantLife, order: str) -> None:
-        """A charge that must not be repeated leaves. A violation ends the run: raised here, it would only fail the step."""
+        """Check an outgoing non-repeatable charge. Fails the event loop, since raising would only fail the step."""
         incarnation, host = self._asked.get(_agent(), (0, ""))
         if life.machine.incarnation < incarnation and life.name != host:
             life.loop.fail(
@@ -42,18 +43,18 @@ class FormerHosts:
 
 
 class FormerWriters:
-    """The same where the logs are in a database, so that agents move without a new incarnation."""
+    """Like `FormerHosts`, for logs in a database, where agents move without a new incarnation."""
 
     def __init__(self) -> None:
         self._asked: dict[str, ParticipantLife] = {}
-        """Token -> who has last asked the bank about it."""
+        """Step id -> the process that last queried the bank about it."""
 
     def asks(self, life: ParticipantLife, token: str) -> None:
-        """A resolver is called."""
+        """Record that a resolver queries the bank."""
         self._asked[token] = life
 
     def charges(self, life: ParticipantLife, token: str) -> None:
-        """As `FormerHosts.charges`."""
+        """Check that a replaced process does not charge after its successor has queried the bank."""
         other, writer = self._asked.get(token, life), life.cluster.disk_of(life.name).owner
         if other is not life and writer is not None and writer.session > life.ghost.session:
             text = f"{life.name} has been replaced, and charges {token} after {other.name} has asked the bank about it"

@@ -1,9 +1,9 @@
-"""I33 for senders: the bytes of messages that a participant keeps are bounded.
+"""Checks that a participant buffers a bounded number of message bytes (invariant I33).
 
-Before the product accepts an input, it compares the limit with sums that it keeps up to date. This judge computes the sums from the queues
-themselves. If all messages come from outside and agents only pass them on, there is at most the limit and one message in flight. A message may
-grow while it is passed on. Messages for an agent that nobody hosts, or for a participant without a connection, have a limit of their
-own, and keep no other input out.
+Before accepting an input, a participant compares its running byte counts with a limit. This oracle recomputes the
+counts from the queues. If all messages are external input that agents only forward, at most the limit plus one message
+is in flight, times the factor by which forwarding enlarges a message. Messages for an unhosted agent or a disconnected
+participant have a separate limit and do not block other input.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ MESSAGE_MAX: Final = 2_000
 
 
 def held_up_bytes(life: ParticipantLife) -> int:
-    """Bytes that cannot leave now, because their agent is missing or out of reach."""
+    """Return the bytes that cannot be sent because their target is unhosted or unreachable."""
     peers = life.machine.router.peers()
     return life.machine.unrouted_bytes + sum(peer.outgoing_bytes for peer in peers if not peer.connected)
 
@@ -29,8 +29,8 @@ def check_memory(life: ParticipantLife, limit: int, *, growth: int, bounded: boo
     """Judge one participant now.
 
     Args:
-        life: Which.
-        limit: On what is in flight when an input is accepted.
+        life: The participant's process.
+        limit: Maximum bytes in flight at which an input is still accepted.
         growth: A message may grow by this factor while it is passed on.
         bounded: All of its input comes from outside; False: only the sums are looked at.
         held_up: `held_up_bytes` when the last input was accepted.
@@ -54,9 +54,9 @@ def check_memory(life: ParticipantLife, limit: int, *, growth: int, bounded: boo
 
 def check_sums(name: str, sums: dict[str, tuple[int, int]]) -> None:
     """Compare the product's sums with the queues."""
-    for what, (kept, there) in sums.items():
-        if kept != there:
-            raise Violation("I33", f"{name} counts {kept} bytes {what}; there are {there}")
+    for location, (counted, actual) in sums.items():
+        if counted != actual:
+            raise Violation("I33", f"{name} counts {counted} bytes {location}; there are {actual}")
 
 
 def check_bound(name: str, in_flight: int, bound: int) -> None:

@@ -1,14 +1,16 @@
-"""The promises of the workload `mixed`. The evidence is what users, handlers and the bank have seen.
+"""Checks the `mixed` workload, which combines all features of a turn.
 
-The judges of `same-way` (P11) and `cancels` (I47) follow each job. This one adds what only features together can break.
-Each of its failures begins with a sentence that is the same for all failures of its sort.
+Users submit jobs to desk agents, whose handlers pay through a bank and refund as cleanup when cancelled. The replay
+(P11) and cancellation (I47) oracles follow each job. This oracle adds what only a combination of features can break:
 
-* P7: each payment and each refund is made once, and a turn gets the receipt of its own customer.
-* I47: a handler that has seen its cancellation, or a thread of it, asks for nothing but its tidying up.
-* P11: a question keeps its token.
-* P10: a job whose services work gets to its end. No agent hangs in silence, and no read waits behind a turn.
-* P5: a balance is what the version of its state means.
-* I45: a reply that a user has got is the one that its desk remembers.
+* P7: each payment and refund is made once, and a turn gets its own customer's receipt.
+* I47: after a handler has seen its cancellation, it and its threads start only cleanup steps.
+* P11: a question keeps its id.
+* P10: a job whose services work finishes. No agent hangs silently, and no read waits for a turn.
+* P5: a balance uses the unit of its state version.
+* I45: the reply that a user received is the one that the desk stores.
+
+Violations of one kind start with the same words, which the shrinker uses to tell them apart.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ if TYPE_CHECKING:
 PRICES: Final = {1: 7, 2: 700}
 """State version -> what a job costs in its unit."""
 ATTEMPTS_MAX: Final = 12
-"""A round has at most three causes to fail. Each costs one attempt, and one more where a crash has cut that short."""
+"""A job's round has at most three causes of failure. Each costs one attempt, or two if a crash interrupts it."""
 
 
 class Asked(NamedTuple):
@@ -50,7 +52,7 @@ class MixedJudge(SameWayJudge):
         super().__init__(cluster)
         self.cancels = CancelJudge(cluster)
         self.last_sign = 0
-        """When a handler or a tool was last heard of."""
+        """Time of the latest handler or tool activity."""
         self._world = cluster.world
         self._options = cluster.options
         self._dice = stream(cluster.options.seed, "mixed judge")
@@ -65,7 +67,7 @@ class MixedJudge(SameWayJudge):
         self._serial = 0
 
     def require(self, holds: bool, promise: str, text: str) -> None:  # noqa: FBT001 - a condition
-        """End the run if it does not hold. An exception here would only fail a turn or a step."""
+        """Schedule a violation unless the condition holds. Raising here would only fail a turn or a step."""
         if not holds and not self._broken:
             self._broken = True
             self._world.at(self._world.now, self._dice, _fail, Violation(promise, text))
@@ -73,7 +75,7 @@ class MixedJudge(SameWayJudge):
     # --- handlers -----------------------------------------------------------------------------------------------------
 
     def job_begins(self, life: ParticipantLife, job: str, attempt: int, handler: str) -> JobRun:
-        """A handler begins."""
+        """Record the start of a handler run."""
         self.last_sign, self._handlers[job] = self._world.now, handler
         text = f"a job fails at each attempt, although its services work: {job}, {handler}"
         self.require(attempt <= ATTEMPTS_MAX, "P10", text)
@@ -88,26 +90,26 @@ class MixedJudge(SameWayJudge):
         return any(what.startswith(f"{job}/tidy ") for what in (*self._paid, *self._questions))
 
     def got(self, what: str, result: object) -> None:
-        """A handler has the result of a call about `what`."""
+        """Check that the result of the call labelled `what` belongs to the same job."""
         self.last_sign = self._world.now
         text = f"a turn gets the receipt of another customer: {result!r} for {what}"
         self.require(not what or _job_of(str(result)) == _job_of(what), "P7", text)
 
     def check_balance(self, desk: str, version: int, balance: int, ends: Iterable[str]) -> None:
-        """A desk has this state, in an epoch or in memory."""
+        """Check a desk's balance against the outcomes of its jobs."""
         done = sum(end == DONE for end in ends)
         text = f"state is not what its version means: {desk} has {balance} in version {version}, after {done} jobs"
         self.require(balance == done * PRICES[version], "P5", f"{text} of {PRICES[version]}")
 
     def new_reply(self, end: str) -> str:
-        """A reply that no other run has, so that a turn shows if it was undone."""
+        """Return a reply that is unique to this handler run, so that an undone turn is detectable."""
         self._serial += 1
         return f"{end} {self._serial}"
 
     # --- the bank -----------------------------------------------------------------------------------------------------
 
     def called(self, asked: Asked) -> None:
-        """The function of a step begins."""
+        """Check that a step whose function is starting is allowed to run."""
         self.last_sign = self._world.now
         if not asked.tidies:
             text = f"a cancelled turn begins something new: {asked.what}, in {self._handlers[asked.run.name]}"
@@ -117,43 +119,43 @@ class MixedJudge(SameWayJudge):
             )
 
     def allow_twice(self, what: str) -> None:
-        """A handler makes two equal calls. The judge of `same-way` counts these."""
+        """Declare that a handler intentionally makes two identical calls."""
         self._equal_twins.add(what)
         super().allow_twice(what)
 
     def effect(self, what: str, token: str) -> None:
-        """Money moves."""
+        """Record a payment or refund, and check that it is not a duplicate."""
         job, kind = _job_of(what), "refund" if what.endswith(" refund") else "payment"
         text = f"a {kind} is made twice: {what}, as {self._paid.get(what)} and as {token}, in {self._handlers[job]}"
         self.require(what not in self._paid or what in self._equal_twins, "P7", text)
         self._paid[what] = token
-        # The judge of `cancels` knows one booking and one refund for a job. It is told only that they have happened.
+        # The cancellation oracle expects one booking and one refund per job, so it gets no step ids to compare.
         self.cancels.called(JobRun(job, late=False), "refund" if kind == "refund" else "book", "")
         super().effect(what, token)
 
-    # --- people -------------------------------------------------------------------------------------------------------
+    # --- users --------------------------------------------------------------------------------------------------------
 
     def hit(self, life: ParticipantLife, job: str) -> None:
-        """An order to cancel is acknowledged, and has found this job."""
+        """Record that an acknowledged cancellation matched this job."""
         if not life.machine.router.is_here(self.cancels.jobs[job].agent):
             return  # the manual's limit: the order follows its agent to the next host, where the turn may begin first
         self._hits[job] = life.name, life.ghost.incarnation
         self.cancels.hit(job)
 
     def question_listed(self, text: str, token: str) -> None:
-        """A person sees a question."""
+        """Check that a listed question has kept its id."""
         first = self._questions.setdefault(text, token)
         self.require(first == token, "P11", f"a question changes its token: {text!r} had {first}, and has {token}")
 
     def replied(self, life: ParticipantLife, job: str, reply: bytes) -> None:
-        """A user has got the reply to a job."""
+        """Record the reply that a user received."""
         life.cluster.probes.hit("mixed.replied")
         self._replies[job] = msgspec.msgpack.decode(reply), life.ghost.incarnation
 
     # --- the end ------------------------------------------------------------------------------------------------------
 
     def open_jobs(self, agents: list[str]) -> str:
-        """These agents with the jobs that they have begun last, for people."""
+        """Describe these agents and their latest jobs, for a failure message."""
         newest = {self.cancels.jobs[job].agent: f"{job}, {handler}" for job, handler in self._handlers.items()}
         return "; ".join(f"{agent} in {newest[agent]}" if agent in newest else agent for agent in agents)
 

@@ -1,8 +1,8 @@
-"""I29 for charges, I19 for acknowledged input, I30 for receipts: compares the bank and the archive with the agents.
+"""Checks the `orders` workload, in which desk agents charge orders at a bank and emit receipts to an archive.
 
-At each cut no order was handled twice, each was charged, and the state has the answers of the bank and of the person. At the end every order
-that counts was charged once, its receipt is in the archive, and no acknowledged input is missing. Charges and answers of work that was undone
-are allowed, because the world outside does not roll back.
+At each cut, every handled order was handled once and charged, and the state holds the answers of the bank and the
+approver (invariants I6 and I29). At the end, no acknowledged input is missing (I19) and every receipt is in the archive
+(I30). Charges and answers for undone work are allowed, because external systems do not roll back.
 """
 
 from __future__ import annotations
@@ -44,27 +44,28 @@ def check_orders(where: str, fields: dict[str, Any], orders: Orders) -> None:
         if charge is None or charge.result != result:
             raise Violation("I29", f"{where}: it remembers {result} for {pair}, and the bank has {charge}")
     for order, answer in dict(fields.get("answers", {})).items():
-        told = orders.told.get(order, answer)
-        if told != answer:
-            raise Violation("I29", f"{where}: order {order} was answered {told!r}, and it remembers {answer!r}")
+        given_answer = orders.told.get(order, answer)
+        if given_answer != answer:
+            raise Violation("I29", f"{where}: order {order} was answered {given_answer!r}, and it remembers {answer!r}")
 
 
 def _may_be_lost(cluster: SimulatedCluster, orders: Orders, token: str, desk: str, logs: list[str]) -> bool:
-    """An order may be missing: the disk with its log is lost, its desk has left or was given up, or the participant never comes back."""
+    """Whether an order may be missing because its log's disk, its desk or its participant is permanently gone."""
     if token in orders.lost or desk.partition("/")[2] in cluster.have_left or cluster.placements.gave_up(desk):
         return True
     if cluster.options.database:
-        return False  # others go on from the log
+        # Another worker recovers the log from the database.
+        return False
     gone = {*cluster.have_left, *cluster.absent}
     if logs:
         return gone.issuperset(logs)
-    # The acknowledgement was lost. The participant that took the order is the customer's own, or any if customers go elsewhere.
-    takers = cluster.participants if cluster.options.elsewhere else [token.partition("-")[0]]
-    return not gone.isdisjoint(takers)
+    # The acknowledgement was lost, so the receiver is unknown: the customer's own participant, or any if agents move.
+    receivers = cluster.participants if cluster.options.elsewhere else [token.partition("-")[0]]
+    return not gone.isdisjoint(receivers)
 
 
 def demand_orders(cluster: SimulatedCluster, orders: Orders) -> None:
-    """Judge the end, in a quiet world.
+    """Wait until the cluster is idle, then check all orders and receipts.
 
     Raises:
         Violation: I6, I19, I29.
@@ -72,14 +73,14 @@ def demand_orders(cluster: SimulatedCluster, orders: Orders) -> None:
     """
 
     def at_rest() -> bool:
-        # A customer repeats an order that was not taken, also when the world is quiet.
+        # Customers keep retrying unaccepted orders even when the cluster is idle.
         return not any(orders.waiting.values()) and cluster.idle()
 
     if not cluster.world.run(cluster.world.now + 60 * SECOND, until=at_rest):
         raise LivenessViolation("L9", f"orders that are not taken or not handled after 60 s: {orders.waiting}")
     desks: dict[str, dict[str, Any]] = {
         host.id: {
-            name: dict(found) if isinstance(found, list) else found for name, found in agent_fields(host.agent).items()
+            name: dict(value) if isinstance(value, list) else value for name, value in agent_fields(host.agent).items()
         }
         for life in cluster.lives.values()
         if life.member
@@ -98,19 +99,19 @@ def demand_orders(cluster: SimulatedCluster, orders: Orders) -> None:
             raise Violation(
                 "I19", f"input {token} for {desk} was acknowledged, is in the logs of {logs}, and is not there"
             )
-    wanted = {order: fields["receipts"][order] for fields in desks.values() for order in fields.get("handled", {})}
+    expected = {order: fields["receipts"][order] for fields in desks.values() for order in fields.get("handled", {})}
 
     def missing() -> list[str]:
-        kept = {}
+        archived = {}
         for payload in orders.outside.archive.kept.values():
             receipt = msgspec.msgpack.decode(payload)
-            kept[receipt["order"]] = receipt["result"]
-        return [order for order, result in wanted.items() if kept.get(order) != result]
+            archived[receipt["order"]] = receipt["result"]
+        return [order for order, result in expected.items() if archived.get(order) != result]
 
-    bound = cluster.world.now + 60 * SECOND
-    while missing() and cluster.world.now < bound:
+    deadline = cluster.world.now + 60 * SECOND
+    while missing() and cluster.world.now < deadline:
         cluster.world.run(cluster.world.now + SECOND)
     if missing():
         raise LivenessViolation(
-            "I30", f"receipts that are not in the archive after 60 s: {missing()[:4]} of {len(wanted)}"
+            "I30", f"receipts that are not in the archive after 60 s: {missing()[:4]} of {len(expected)}"
         )

@@ -1,7 +1,9 @@
-"""I22 and I30 at a sink: no dead process writes, and no output arrives that could still be undone.
+"""Checks that sinks accept no write from a fenced process (I22) and no output that could be undone (I30).
 
-The ghost log notes each output when its turn commits, and for each cut how many outputs lie before it. An output may reach a sink only if a
-committed epoch has it before its cut. All outputs with one token must be the same.
+Each output is recorded when its turn commits, and each cut records how many outputs precede it. Without turn logs, an
+output may reach a sink only once a committed epoch covers it. Outputs with the same id (`token`) must be equal.
+
+Outputs are counted per incarnation and lineage: the sessions of a participant that continue from one turn log.
 """
 
 from __future__ import annotations
@@ -41,45 +43,45 @@ class Outputs:
         return self._counts.get((line, incarnation), 0)
 
     def taken_of(self, line: int, incarnation: int) -> int:
-        """Highest number of its outputs that a sink has."""
+        """Return the highest output number of a lineage that a sink has accepted."""
         return self._taken.get((line, incarnation), 0)
 
     def forget(self, line: int, incarnation: int, kept: int) -> None:
-        """A line continues from its log, which has this many outputs."""
-        who = (line, incarnation)
-        if self._counts.get(who, 0) == kept:
+        """Discard all but the first `kept` outputs of a lineage, because a crash lost the rest from its log."""
+        emitter = (line, incarnation)
+        if self._counts.get(emitter, 0) == kept:
             return
-        self._counts[who] = kept
+        self._counts[emitter] = kept
         for token, emits in list(self._emitted.items()):
-            left = [each for each in emits if each[0] != who or each[1] <= kept]
-            if left:
-                self._emitted[token] = left
+            remaining = [emit for emit in emits if emit[0] != emitter or emit[1] <= kept]
+            if remaining:
+                self._emitted[token] = remaining
             else:
                 del self._emitted[token]
 
     def emitted(self, line: int, incarnation: int, outputs: Sequence[tuple[bytes, str, bytes]]) -> None:
-        """A turn has committed, with these outputs: id, sink, payload."""
-        who = (line, incarnation)
+        """Record the outputs of a committed turn, as (id, sink, payload)."""
+        emitter = (line, incarnation)
         for identity, sink, _ in outputs:
-            count = self._counts[who] = self._counts.get(who, 0) + 1
+            count = self._counts[emitter] = self._counts.get(emitter, 0) + 1
             token = output_token(self.cluster.identity, sink, identity)
-            self._emitted.setdefault(token, []).append((who, count))
+            self._emitted.setdefault(token, []).append((emitter, count))
 
     def cut(self, line: int, incarnation: int, epoch: int) -> None:
-        """The local state of an epoch is recorded now."""
-        who = (line, incarnation)
-        self._cuts.setdefault(who, []).append((epoch, self._counts.get(who, 0)))
+        """Record how many outputs precede a cut."""
+        emitter = (line, incarnation)
+        self._cuts.setdefault(emitter, []).append((epoch, self._counts.get(emitter, 0)))
 
     def halted(self, line: int, incarnation: int) -> None:
-        """The work of this process in its incarnation is rolled back, except for what a committed epoch has."""
-        who = (line, incarnation)
+        """Hit a coverage probe if a rollback discards an uncommitted output."""
+        emitter = (line, incarnation)
         for token, emits in self._emitted.items():
-            if emits[-1][0] == who and not self._is_committed(token):
+            if emits[-1][0] == emitter and not self._is_committed(token):
                 self.cluster.probes.hit("output.withheld")
                 return
 
     def writes(self, writer: FencingToken) -> None:
-        """A sink is about to take a write of this process.
+        """Check that a sink's writer is not from a fenced incarnation.
 
         Raises:
             Violation: I22.
@@ -90,7 +92,7 @@ class Outputs:
             )
 
     def taken(self, output: SinkOutput, before: bytes | None) -> None:
-        """A sink takes this output.
+        """Check an output that a sink accepts. `before` is the payload that it already has under the same id.
 
         Raises:
             Violation: I29, I30.
@@ -98,19 +100,19 @@ class Outputs:
         emits = self._emitted.get(output.token)
         if self.cluster.options.turns and emits:
             # Whether a crash undoes it is judged when its participant comes back from the log.
-            who, number = emits[-1]
-            self._taken[who] = max(self._taken.get(who, 0), number)
+            emitter, number = emits[-1]
+            self._taken[emitter] = max(self._taken.get(emitter, 0), number)
         elif not self._is_committed(output.token):
             what = "was never emitted" if not emits else "is in no committed epoch"
             raise Violation("I30", f"a sink is given output {output.token} of {output.agent}, which {what}")
         if before is not None and before != output.payload:
-            raise Violation("I29", f"output {output.token} of {output.agent} comes again and is another")
+            raise Violation("I29", f"output {output.token} of {output.agent} is repeated with a different payload")
 
     def _is_committed(self, token: str) -> bool:
         states = self.cluster.oracles.history.states
         return any(
             states.get(epoch) == "committed"
-            for who, number in self._emitted.get(token, ())
-            for epoch, count in self._cuts.get(who, ())
+            for emitter, number in self._emitted.get(token, ())
+            for epoch, count in self._cuts.get(emitter, ())
             if number <= count
         )

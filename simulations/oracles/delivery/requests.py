@@ -1,7 +1,8 @@
-"""I48 and P10 on the wire. This judge reads the bytes of HTTP requests as they arrive, and those of the answers as they leave.
+"""Checks the HTTP API by reading raw requests and responses on the wire.
 
-I48: under a strict lease, a host takes no input and gives no reply once another host runs the agent in a later incarnation.
-P10: no answer is a defect of the server, and none refuses a request that the product's own client has made as malformed.
+* I48: under a strict lease, a host accepts no input and returns no reply once another host runs the agent in a later
+  incarnation.
+* P10: the server never responds with status 500, and never rejects a request of Cleancut's own client as malformed.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
     from simulations.cluster.cluster import SimulatedCluster
 
 STRANGER: Final = "a-stranger"
-"""A token that the cluster has never given."""
+"""An access token that the cluster never issued."""
 _REQUEST: Final = re.compile(rb"((?:GET|POST|PUT|DELETE) /\S*) HTTP/1\.1\r\n")
 _TOKEN: Final = re.compile(rb'"token":"([^"]+)"')
 _FOR_AGENT: Final = re.compile(r"\w+ /v1/agents/(.+)/(messages|replies)\b")
@@ -34,39 +35,40 @@ class RequestJudge:
     def __init__(self, cluster: SimulatedCluster) -> None:
         self._cluster = cluster
         self.logs: dict[str, list[str]] = {}
-        """Id of an input -> the participants that have said that their logs have it."""
+        """Input id -> the participants that reported having logged it."""
         self.tokens: list[str] = []
-        """Of the inputs that have come, in order."""
+        """Idempotency keys of the inputs, in order of arrival."""
 
     def arrived(self, server: Endpoint, data: bytes) -> Callable[[bytes], None] | None:
-        """If a request begins with these bytes, return the judge of the first bytes of its answer."""
+        """If `data` starts a request, return a callback that checks the first bytes of the response."""
         if (head := _REQUEST.match(data)) is None:
             return None
         request = head[1].decode()
         self.tokens += (token.decode() for token in _TOKEN.findall(data))
-        found = _FOR_AGENT.match(request) if isinstance(server, ParticipantLife) else None
-        successor = self._successor(server, unquote(found[1])) if found and isinstance(server, ParticipantLife) else ""
+        match = _FOR_AGENT.match(request) if isinstance(server, ParticipantLife) else None
+        successor = self._successor(server, unquote(match[1])) if match and isinstance(server, ParticipantLife) else ""
         return partial(self._answered, server, request, successor, STRANGER.encode() in data)
 
     def _successor(self, life: ParticipantLife, agent: str) -> str:
-        """Another host that runs this agent in a later incarnation now; "": there is none."""
+        """Return the host that runs this agent in a later incarnation, or "" if there is none."""
         for other in self._cluster.lives.values():
             later = other.alive and other.member and other.machine.incarnation > life.machine.incarnation
             if later and other.machine.router.is_here(agent):
                 return other.name
         return ""
 
-    def _answered(self, server: Endpoint, request: str, successor: str, stranger: bool, answer: bytes) -> None:  # noqa: FBT001 - bound by `partial`
-        cluster, status, body = self._cluster, int(answer[9:12]), answer.partition(b"\r\n\r\n")[2]
-        cluster.trace.note(server.now, server.name, "Answered", f"{request}: {status} {body[:200]!r}", answer[9:12])
-        if status == 500 or (status != 401 if stranger else status in {400, 401, 403}):
+    def _answered(self, server: Endpoint, request: str, successor: str, has_bad_token: bool, response: bytes) -> None:  # noqa: FBT001 - bound by `partial`
+        cluster, status, body = self._cluster, int(response[9:12]), response.partition(b"\r\n\r\n")[2]
+        cluster.trace.note(server.now, server.name, "Answered", f"{request}: {status} {body[:200]!r}", response[9:12])
+        wrong_status = status != 401 if has_bad_token else status in {400, 401, 403}
+        if status == 500 or wrong_status:
             server.loop.fail(Violation("P10", f"{server.name} answers {request} with {status}: {body[:300]!r}"))
         is_input = request.startswith("POST /v1/agents/") and "/messages" in request
         if is_input and status < 300:
             cluster.probes.hit("http.taken_at_host" if isinstance(server, ParticipantLife) else "http.taken_by_leader")
-            taken = json.loads(body)
-            if taken.get("position") and taken["participant"] not in self.logs.setdefault(taken["message"], []):
-                self.logs[taken["message"]].append(taken["participant"])
+            receipt = json.loads(body)
+            if receipt.get("position") and receipt["participant"] not in self.logs.setdefault(receipt["message"], []):
+                self.logs[receipt["message"]].append(receipt["participant"])
         if not successor:
             return
         assert isinstance(server, ParticipantLife), "only hosts have successors"

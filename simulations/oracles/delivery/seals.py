@@ -1,9 +1,11 @@
-"""Judges sealed channels (P13). It sees each frame before it is sealed, on the wire, and after it is opened.
+"""Checks encrypted (sealed) channels by observing frames before encryption, on the wire and after decryption (P13).
 
-No body is on the wire in the clear, and no process uses a nonce twice. A frame is opened only if the participant that it names has
-sealed exactly these bytes, for this process. A repeated frame is still genuine: that it has no effect is I6.
+No body may appear on the wire in plaintext, and no process may reuse a nonce. A frame may be accepted only if the
+participant in its header sealed exactly these bytes for this process. A repeated frame is still genuine; invariant I6
+covers its deduplication.
 
-While there are faults, participants also lie: one seals another's frame with its own key, and sends it to that frame's target.
+During the fault phase, simulated participants also forge frames: one seals another's frame with its own key and sends
+it to that frame's target.
 """
 
 from __future__ import annotations
@@ -23,13 +25,13 @@ if TYPE_CHECKING:
 LIES_ONE_OF: Final = 40
 _NONCE_BYTES: Final = 12
 _TELLING_BYTES: Final = 12
-"""A cipher text does not have so many given bytes by chance."""
+"""Minimum length of a plaintext match that cannot occur in ciphertext by chance."""
 
 
 class _Sealed(NamedTuple):
     plain: bytes
     key: bytes
-    """The public key of the process for which it is."""
+    """The recipient's public key."""
 
 
 class Seals:
@@ -39,12 +41,12 @@ class Seals:
         self._cluster = cluster
         self._random = stream(cluster.options.seed, "seals")
         self._genuine: dict[bytes, _Sealed] = {}
-        """By their bytes on the wire."""
+        """Ciphertext -> the genuine frame."""
         self._newest: dict[str, tuple[str, bytes]] = {}
         """Target -> the source of the newest frame for it, and that frame."""
 
     def watch(self, life: ParticipantLife, wire: Any) -> None:  # noqa: ANN401 - a SealedTransport, whose methods are replaced
-        """Stand on both sides of a process's `SealedTransport`, once that has its sink."""
+        """Intercept both sides of a process's `SealedTransport`. Its sink must already be set."""
         probe, sink, seal, unseal = self._cluster.probes.hit, wire._sink, wire.send, wire.frame_received  # noqa: SLF001 - no interface tells
         key, opened = key_of(wire.address), list[bytes]()
         nonces: set[bytes] = set()

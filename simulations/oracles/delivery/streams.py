@@ -1,4 +1,7 @@
-"""I58: a listener gets the items of a turn in order and once, over any number of connections, or is told what is amiss."""
+"""Checks that a listener receives a turn's streamed items once and in order, across reconnects (invariant I58).
+
+A gap must be announced with `Missed`, and a new run of the handler with `Restarted`.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,7 @@ from simulations.world.violations import Violation
 
 
 class Heard:
-    """What one listener has got. Each item names the run of the handler that streamed it, and its number in that run."""
+    """The items that one listener received. Each is a pair of handler run and sequence number within that run."""
 
     def __init__(self, call: str) -> None:
         self._call = call
@@ -30,6 +33,8 @@ class Heard:
         else:
             assert isinstance(item, list), "counters stream pairs"
             run, number = item
-            if self._run not in {None, run} or number < self._next or (number > self._next and not self._gap):
+            unannounced_restart = self._run not in {None, run}
+            unannounced_gap = number > self._next and not self._gap
+            if unannounced_restart or number < self._next or unannounced_gap:
                 raise Violation("I58", f"the listener of {self._call} gets {self._items}")
             self._run, self._next, self._gap = run, number + 1, False

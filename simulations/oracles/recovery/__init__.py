@@ -1,1 +1,1 @@
-"""Judges of recovery: what comes back after a failure, and where."""
+"""Oracles that check what is restored after a failure, and on which participant."""

@@ -1,8 +1,13 @@
-"""I40: a participant that leaves in order takes nothing with it, and costs no rollback.
+"""Checks that a graceful shutdown loses nothing and causes no rollback (invariant I40).
 
-* After its last cut it runs no turn, and nothing is on its way to it.
-* Each later epoch holds each of its agents once, and the workload's total is what all agents began with.
-* Whoever resumes an agent has its state, mailbox and timers of that cut. Each message that it held for others goes on once.
+A departing participant takes a final cut. Its agents stay *suspended* in that snapshot (a `SuspendedPart`) until
+another process resumes them. A participant that stays can release shards in the same way. Expected values come from the
+ground truth, the simulator's own record of each cut.
+
+* After its final cut the participant runs no turn, and no message is in flight to it.
+* Each later epoch holds each of its agents once. The workload's conserved total (such as money) equals the sum of all
+  agents' initial amounts.
+* A resumed agent has the state, mailbox and timers of that cut. Each unrouted message is forwarded once.
 """
 
 from __future__ import annotations
@@ -37,7 +42,7 @@ _decode = msgspec.msgpack.Decoder(Envelope).decode
 
 def running(manifest: Manifest) -> Manifest:
     """A manifest without its suspended agents, for the judges of cuts."""
-    return msgspec.structs.replace(manifest, members=tuple(each for each in manifest.members if not each.left))
+    return msgspec.structs.replace(manifest, members=tuple(member for member in manifest.members if not member.left))
 
 
 class Handovers:
@@ -56,7 +61,7 @@ class Handovers:
         """Incarnation -> agents that its epochs have held."""
 
     def entry_applied(self, ledger: Ledger, command: dict[str, Any], result: dict[str, Any]) -> None:
-        """An entry was applied for the first time."""
+        """Track suspended agents when a ledger entry is first applied."""
         if command["kind"] == "start":
             self._in_epoch[result["epoch"]] = ledger.state.suspended
         elif command["kind"] == "rollback":
@@ -71,14 +76,14 @@ class Handovers:
                 self._last[session] = self._cluster.ghost.cuts[session, command["epoch"]]
                 self._check_channels(session)
                 if any(member.session == session for member in ledger.participants.lost_members()):
-                    raise Violation("I40", f"session {session} has left in order, and counts as lost")
+                    raise Violation("I40", f"session {session} shut down gracefully but counts as lost")
 
     def has_left(self, session: int) -> bool:
         """Whether the last epoch of a session is committed. Its process may not have ended yet."""
         return session in self._last
 
     def suspended_in(self, epoch: int) -> list[str]:
-        """The agents that an epoch holds beside those of its members."""
+        """Return the suspended agents that an epoch holds."""
         return [agent for part in self._in_epoch.get(epoch, ()) for agent in part.agents]
 
     def _check_channels(self, session: int) -> None:
@@ -91,26 +96,26 @@ class Handovers:
                     )
 
     def ended(self, life: ParticipantLife) -> None:
-        """A process was told that it has left."""
+        """Check that a process whose shutdown was confirmed has not changed since its final cut."""
         cut = self._last.get(life.ghost.session)
         if cut is None:
-            raise Violation("I40", f"{life.name} is let go, and no epoch has taken its agents")
+            raise Violation("I40", f"{life.name} may exit although no epoch has saved its agents")
         self._check_channels(life.ghost.session)
         self._compare(f"{life.name} ends", life.ghost.sleep.hosts(), cut)
         self._cluster.ghost.turns.left(life.ghost)
         self._cluster.probes.hit("handover.left")
 
-    def released(self, life: ParticipantLife, gone: Shards) -> None:
-        """A member lets go of shards. Their agents must be as an epoch has taken them."""
-        hosts = [host for host in life.ghost.sleep.hosts() if host.id in gone] if gone else []
-        life.ghost.sleep.released(gone)
-        if not gone or life.ghost.superseded:
+    def released(self, life: ParticipantLife, shards: Shards) -> None:
+        """Check that the agents of released shards match the epoch that saved them."""
+        hosts = [host for host in life.ghost.sleep.hosts() if host.id in shards] if shards else []
+        life.ghost.sleep.released(shards)
+        if not shards or life.ghost.superseded:
             return
-        part = next((each for each in reversed(self._released.get(life.name, ())) if each.shards == gone), None)
+        part = next((part for part in reversed(self._released.get(life.name, ())) if part.shards == shards), None)
         if part is None:
-            raise Violation("I50", f"{life.name} lets go of {gone}, and no epoch has taken them")
+            raise Violation("I50", f"{life.name} releases {shards}, but no epoch has saved them")
         if part.session == life.ghost.session:
-            self._compare(f"{life.name} releases {gone}", hosts, self._part(part, None))
+            self._compare(f"{life.name} releases {shards}", hosts, self._part(part, None))
         if hosts:
             self._cluster.probes.hit(
                 "shards.released" if part.session == life.ghost.session else "shards.released_after_crash"
@@ -120,15 +125,17 @@ class Handovers:
         return _taken(self._cluster.ghost.cuts[part.session, part.epoch], part, rest)
 
     def resumed(self, life: ParticipantLife, effect: ResumeAgents, hosts: list[AgentHost]) -> None:
-        """Suspended agents begin to run at a participant."""
+        """Check resumed agents against their final cut, and add them to their new host's record."""
         cluster, ghost, part = self._cluster, life.ghost, effect.order.part
-        if not part.snapshot:  # they are new: their participant has not come in time
+        # These agents are new: the participant that declares them did not join in time.
+        if not part.snapshot:
             ghost.arrived += sum(map(cluster.workload.brings, effect.order.agents))
             ghost.resumed = effect.order.ticket
             return
         cut = self._part(part, part.without(effect.order.agents, effect.order.shards))
         where = f"{life.name} resumes agents of {part.participant}"
         self._compare(where, hosts, cut)
+        # Timers are comparable only if every coordinator saw the epoch start, and so needs no wall clock for its age.
         if len(cluster.oracles.history.heard.get(part.epoch, ())) == len(cluster.log.names):
             for host in hosts:
                 check_due(f"{where}, {host.id}", timers_of(host), cut.timers[host.id])
@@ -146,24 +153,24 @@ class Handovers:
         if {host.id for host in hosts} != cut.states.keys():
             raise Violation("I40", f"{where} with {[host.id for host in hosts]}, not {list(cut.states)}")
         for host in hosts:
-            for what, found, kept in (
+            for aspect, actual, expected in (
                 ("state", self._cluster.workload.forms.at_cut(host), cut.states[host.id]),
                 ("mailbox", _work(data for _, data in host.unhandled()), _work(cut.mailboxes[host.id])),
                 ("timers", timers_of(host).keys(), cut.timers[host.id].keys()),
             ):
-                if found != kept:
-                    raise Violation("I40", f"{where}, and {host.id} has not the {what} of its last cut")
+                if actual != expected:
+                    raise Violation("I40", f"{where}, and {host.id} does not have the {aspect} of its last cut")
 
     def judge(self, manifest: Manifest) -> None:
         """Judge a manifest, after the judges of its cut."""
         cluster, workload = self._cluster, self._cluster.workload
-        held = Counter(agent for member in manifest.members for agent in member.agents)
-        stay = (agent for part in self._stay.get(manifest.incarnation, ()) for agent in part.agents)
-        known = self._known.setdefault(manifest.incarnation, set(stay))
-        known.update(held)
+        counts = Counter(agent for member in manifest.members for agent in member.agents)
+        suspended = (agent for part in self._stay.get(manifest.incarnation, ()) for agent in part.agents)
+        known = self._known.setdefault(manifest.incarnation, set(suspended))
+        known.update(counts)
         for agent in sorted(known):
-            if held[agent] != 1:
-                raise Violation("I40", f"epoch {manifest.epoch} holds {agent} {held[agent]} times")
+            if counts[agent] != 1:
+                raise Violation("I40", f"epoch {manifest.epoch} holds {agent} {counts[agent]} times")
         reader, total = EpochReader(cluster.store.meant, manifest), cluster.ghost.rollbacks.totals[manifest.epoch]
         for member in manifest.members:
             if member.left:
@@ -173,34 +180,34 @@ class Handovers:
                     total += workload.held(reader.state(agent).fields)
                     total += sum(map(workload.carried, reader.mailbox(agent)))
         cluster.ghost.rollbacks.totals[manifest.epoch] = total
-        given_up = any(each.dropped for each in cluster.placements.begun.values())
-        if not given_up and total != (brought := sum(map(workload.brings, held))):
-            raise Violation("I40", f"epoch {manifest.epoch} holds {total}; its agents began with {brought}")
+        given_up = any(start.dropped for start in cluster.placements.begun.values())
+        if not given_up and total != (initial_total := sum(map(workload.brings, counts))):
+            raise Violation("I40", f"epoch {manifest.epoch} holds {total}; its agents began with {initial_total}")
 
     # --- for the judges of rollbacks ----------------------------------------------------------------------------------
 
     def restored_cuts(self, epoch: int, incarnation: int) -> dict[str, GhostCut]:
-        """Participant -> what an incarnation must get back of its cut. Agents that stay suspended are left out."""
+        """Return, per participant, the part of its cut that a rollback must restore. Omits agents that stay suspended."""
         if not epoch:
             return {}
-        ghost, stay = (
+        ghost, suspended = (
             self._cluster.ghost,
             {(part.session, part.epoch): part for part in self._stay.get(incarnation, ())},
         )
-        found = {}
+        cuts = {}
         for name, session in self._cluster.oracles.history.started[epoch].sessions.items():
             cut = ghost.cuts[session, epoch]
-            found[name] = _taken(cut, None, stay[session, epoch]) if (session, epoch) in stay else cut
+            cuts[name] = _taken(cut, None, suspended[session, epoch]) if (session, epoch) in suspended else cut
         for part in self._in_epoch.get(epoch, ()):
-            found[part.row().participant] = self._part(part, stay.get((part.session, part.epoch)))
-        return found
+            cuts[part.row().participant] = self._part(part, suspended.get((part.session, part.epoch)))
+        return cuts
 
     def staying(self, incarnation: int) -> list[GhostCut]:
-        """What stayed suspended when an incarnation began."""
+        """Return the cuts of the agents that stayed suspended when an incarnation started."""
         return [self._part(part, None) for part in self._stay.get(incarnation, ())]
 
     def worth(self, cuts: Iterable[GhostCut]) -> int:
-        """The part of the workload's total in these last cuts."""
+        """Return the share of the workload's conserved total in these cuts."""
         workload, total = self._cluster.workload, 0
         for cut in cuts:
             total += sum(map(workload.carried_bytes, cut.unrouted))
@@ -215,21 +222,31 @@ def _is_whole(cut: GhostCut, part: SuspendedPart) -> bool:
 
 
 def _taken(cut: GhostCut, before: SuspendedPart | None, after: SuspendedPart | None) -> GhostCut:
-    """What goes on of a cut when `before` was suspended of it (None: it counts whole), and `after` stays so (None: nothing)."""
-    found = copy(cut)
+    """Return the part of a cut that is resumed: what was suspended before and is no longer suspended after.
 
-    def goes_on(agent: str) -> bool:
-        return (before is None or before.holds(agent)) and not (after is not None and after.holds(agent))
+    Args:
+        cut: The participant's complete cut.
+        before: The part that was suspended, or None for the entire cut.
+        after: The part that stays suspended, or None if nothing does.
+    """
 
-    found.states = {agent: state for agent, state in cut.states.items() if goes_on(agent)}
-    first = (before is None or _is_whole(cut, before)) and (after is None or not _is_whole(cut, after))
-    senders = [_decode(data).source for data in cut.unrouted]
-    found.unrouted = [
-        data
-        for data, sender in zip(cut.unrouted, senders, strict=True)
-        if (goes_on(sender) if sender in cut.states or sender in cut.shards else first)
-    ]
-    return found
+    def is_resumed(agent: str) -> bool:
+        was_suspended = before is None or before.holds(agent)
+        return was_suspended and not (after is not None and after.holds(agent))
+
+    resumed = copy(cut)
+    resumed.states = {agent: state for agent, state in cut.states.items() if is_resumed(agent)}
+    was_complete = before is None or _is_whole(cut, before)
+    is_first_resume = was_complete and (after is None or not _is_whole(cut, after))
+    resumed.unrouted = []
+    for data in cut.unrouted:
+        # An unrouted message moves with its sender. If that is not a local agent, it moves with the first resume.
+        sender = _decode(data).source
+        is_local = sender in cut.states or sender in cut.shards
+        moves = is_resumed(sender) if is_local else is_first_resume
+        if moves:
+            resumed.unrouted.append(data)
+    return resumed
 
 
 def _work(mailbox: Iterable[bytes]) -> list[bytes]:

@@ -1,4 +1,8 @@
-"""I70: what a restore leaves out stays left out, and nothing else is. The evidence is what epochs, users and handlers have seen."""
+"""Checks restores that skip input: a skipped input never runs again, and no other is lost (invariant I70).
+
+A restore normally replays the input accepted after its epoch. An operator may skip all of it, or only the inputs with
+given idempotency keys. Time is measured in incarnations: each restore starts the next one.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,7 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True)
 class Given:
-    """One input. Its numbers are incarnations."""
+    """One input, its receiving participant and agent, and the incarnation of each event (0 if it never happened)."""
 
     taker: str
     agent: str
@@ -21,41 +25,47 @@ class Given:
     acknowledged_in: int = 0
     last_run_in: int = 0
     told: str = ""
-    """What its caller hears in the end."""
+    """The final response to its caller."""
 
 
 @dataclass(slots=True)
 class Order:
-    """A restore that leaves input out."""
+    """A restore request that skips input."""
 
     held: Collection[str]
-    """The inputs that its epoch has."""
+    """The inputs already contained in the restored epoch."""
     tokens: tuple[str, ...] = ()
-    """Empty: all later input."""
+    """Idempotency keys of the inputs to skip. Empty means all input after the epoch."""
     incarnation: int = 0
-    """The one that it began; 0: none."""
+    """The incarnation that the restore started, or 0 if it did not take effect."""
 
     def hits(self, name: str, taken_in: int) -> bool:
-        """Whether it leaves out an input that was taken then."""
+        """Whether this restore skips an input that was accepted in incarnation `taken_in`."""
         if self.tokens:
             return bool(self.incarnation) and name in self.tokens
         return name not in self.held and 0 < taken_in < self.incarnation
 
 
-def check_left_out(given: Mapping[str, Given], orders: Collection[Order], handled: Mapping[str, int]) -> None:
+def check_left_out(given: Mapping[str, Given], restores: Collection[Order], handled: Mapping[str, int]) -> None:
     """Judge the end of a run. `handled` says how often each input has changed state.
 
     Raises:
         Violation: I70.
     """
-    for name, each in given.items():
+    for name, record in given.items():
         count, problem = handled.get(name, 0), ""
-        since = min((x.incarnation for x in orders if x.hits(name, each.acknowledged_in)), default=0)
-        if since and (count or each.last_run_in >= since):
-            problem = f"is left out since incarnation {since}, and was handled in {each.last_run_in}"
-        elif count > 1 or (each.acknowledged_in and not count and not any(x.hits(name, each.sent_in) for x in orders)):
+        # The input was accepted at some point between sending and acknowledgement. A restore after the acknowledgement
+        # must skip it; a restore after only the send may or may not.
+        skipped_in = min(
+            (restore.incarnation for restore in restores if restore.hits(name, record.acknowledged_in)), default=0
+        )
+        if skipped_in and (count or record.last_run_in >= skipped_in):
+            problem = f"is left out since incarnation {skipped_in}, and was handled in {record.last_run_in}"
+        elif count > 1 or (
+            record.acknowledged_in and not count and not any(restore.hits(name, record.sent_in) for restore in restores)
+        ):
             problem = f"is not left out, and is handled {count} times"
-        elif each.acknowledged_in and ("answered" if count else "left out by the restore") not in each.told:
-            problem = f"is handled {count} times, and its caller is told {each.told!r}"
+        elif record.acknowledged_in and ("answered" if count else "left out by the restore") not in record.told:
+            problem = f"is handled {count} times, and its caller is told {record.told!r}"
         if problem:
             raise Violation("I70", f"{name} {problem}")

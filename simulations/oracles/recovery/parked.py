@@ -1,8 +1,8 @@
-"""I25: messages of a newer incarnation are kept, and delivered once as soon as their receiver is in it.
+"""Checks that frames from a newer incarnation are buffered until their receiver enters it (invariant I25).
 
-This judge notes frames that came early: for each stream the messages without a gap, in order. When the receiver enters the incarnation, it must
-hand all of them on in the same step. Otherwise a frame was dropped, and the sender would have to send it again. I6 judges that nothing is
-delivered twice.
+After a rollback, one participant may send before another has finished restoring. The oracle counts the contiguous early
+messages of each stream. The receiver must deliver all of them in the state machine step in which it enters the
+incarnation; otherwise it dropped a frame and forced a retransmission. I6 covers duplicates.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ if TYPE_CHECKING:
     from simulations.cluster.participant import ParticipantLife
 
 _FRAME_COSTS: Final = 1024
-"""More than a kept frame takes beside its bytes. The product may drop frames beyond its own limit."""
+"""Upper bound on a buffered frame's overhead in bytes. Frames beyond the buffer limit may be dropped."""
 
 
 class EarlyFrames:
-    """Early frames of one life."""
+    """The frames that reached one process early."""
 
     __slots__ = ("_bytes", "_streams", "due")
 
@@ -34,7 +34,7 @@ class EarlyFrames:
         """The present step enters an incarnation, so `check` must run at its end."""
 
     def arrived(self, life: ParticipantLife, header: FrameHeader, body: bytes) -> None:
-        """A genuine frame is about to be given to the machine."""
+        """Record an authenticated frame just before the state machine receives it."""
         machine, session = life.machine, life.ghost.session
         if header.kind != KIND_DATA or header.target_session != session or header.target != life.name or not session:
             return
@@ -48,19 +48,19 @@ class EarlyFrames:
         self._bytes += len(body) + _FRAME_COSTS
         if self._bytes > life.cluster.options.parked_bytes:
             return
-        known = self._streams.setdefault((header.incarnation, header.source, header.source_session), [1, 0])
-        if header.first <= known[0] < header.first + header.count:
-            items = split_items(bytes(body), header.count)[known[0] - header.first :]
-            known[0] += len(items)
-            known[1] += sum(1 for item in items if item[0] == KIND_MESSAGE)
+        progress = self._streams.setdefault((header.incarnation, header.source, header.source_session), [1, 0])
+        if header.first <= progress[0] < header.first + header.count:
+            items = split_items(bytes(body), header.count)[progress[0] - header.first :]
+            progress[0] += len(items)
+            progress[1] += sum(1 for item in items if item[0] == KIND_MESSAGE)
         life.cluster.probes.hit("frame.parked")
 
     def enters(self) -> None:
-        """With the present step the process becomes a member of an incarnation."""
+        """Record that the process enters an incarnation in the current step."""
         self.due = bool(self._streams)
 
     def check(self, life: ParticipantLife) -> None:
-        """The step is over.
+        """After the step, check that all early messages were delivered.
 
         Raises:
             Violation: I25.
@@ -83,10 +83,11 @@ class EarlyFrames:
                 )
             if messages:
                 life.cluster.probes.hit("frame.unparked")
-        self._bytes = sum(1 for _ in self._streams) and self._bytes
+        if not self._streams:
+            self._bytes = 0
 
 
 def _is_member(life: ParticipantLife, name: str, session: int) -> bool:
-    """Another session of this participant may continue its streams from its log. It then sends everything again."""
+    """Whether this exact session is a member. A successor that continues from its log resends everything."""
     topology = life.machine.topology
-    return topology is not None and any(each.id == name and each.session == session for each in topology.members)
+    return topology is not None and any(member.id == name and member.session == session for member in topology.members)

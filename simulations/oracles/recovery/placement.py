@@ -1,10 +1,10 @@
-"""I35 and I36: after a rollback each agent has one host, and operators' requests are carried out or refused as a whole.
+"""Checks where agents are placed, and how they are named, after a rollback.
 
-I35: each agent of the epoch has exactly one host among the members, under its present name. Only agents that an operator has given up have none.
-Messages for agents that were not there (unrouted ones) are kept by exactly one participant. A rename lasts, also if a later rollback goes back
-behind it. Only an operator who names an epoch decides all names anew.
+I35: each agent of the epoch has exactly one host, under its current name, unless an operator abandoned it. Each
+unrouted message is held by exactly one participant. A rename persists even across a rollback to an earlier epoch. Only
+an operator who names an epoch redefines all names.
 
-I36: a refused request has no effect. After a granted one agents are where the operator wanted them, under the names that the operator gave.
+I36: a rejected restore request has no effect. After an accepted one, agents have the requested hosts and names.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _decode = msgspec.msgpack.Decoder(Envelope).decode
 
 
 class Beginning:
-    """How an incarnation began."""
+    """The rollback that started an incarnation."""
 
     __slots__ = ("dropped", "epoch", "renames")
 
@@ -39,7 +39,7 @@ class Beginning:
         self.renames = renames
         """Name in the epoch -> name from then on."""
         self.dropped = dropped
-        """Names from then on."""
+        """The abandoned agents, by their new names."""
 
 
 class Placements:
@@ -56,42 +56,44 @@ class Placements:
         """Participant -> the agents that any topology had there."""
 
     def beginning(self, incarnation: int) -> Beginning:
-        """How it began."""
+        """Return how an incarnation started. Without a rollback, its epoch is 0."""
         return self.begun.get(incarnation) or Beginning(0, {}, ())
 
     def gave_up(self, first: str) -> bool:
-        """Whether an agent was given up in any incarnation, by its first name."""
-        return any(first_of(agent) == first for each in self.begun.values() for agent in each.dropped)
+        """Whether the agent with this original name was abandoned in any incarnation."""
+        return any(first_of(agent) == first for start in self.begun.values() for agent in start.dropped)
 
     def have_left(self) -> set[str]:
-        """The first names of the agents that were ever with a participant that has left for good."""
+        """Return the original names of all agents ever hosted by a participant that has left permanently."""
         gone = self._cluster.have_left
         return {first_of(agent) for name in gone for agent in self._ever_at.get(name, ())}
 
     def entry_applied(self, ledger: Ledger) -> None:
-        """An entry was applied for the first time."""
+        """Record the current placement when a ledger entry is first applied."""
         for member in ledger.state.topology.members:
             self._ever_at.setdefault(member.id, set()).update(member.agents)
 
     def is_stranded(self, ledger: Ledger) -> bool:
-        """Whether a rollback needs an agent that had come to a host, which has left with it and is back without it.
+        """Whether a rollback needs an agent whose adoptive host left and then rejoined without it.
 
-        Until the next epoch, that looks like a host that was lost. So the agent waits for ``takeover_after``, or for an operator.
+        Until the next epoch this looks like a lost host, so the agent waits for `takeover_after` or an operator.
         """
         cluster, history = self._cluster, self._cluster.oracles.history
-        live = [each for each in ledger.participants.all() if each.live]
-        back = (each for each in live if each.id in cluster.have_left)
-        stranded = {agent for each in back for agent in self._ever_at.get(each.id, ()) if agent not in each.declared}
+        live = [record for record in ledger.participants.all() if record.live]
+        rejoined = (record for record in live if record.id in cluster.have_left)
+        stranded = {
+            agent for record in rejoined for agent in self._ever_at.get(record.id, ()) if agent not in record.declared
+        }
         if history.recoverable:
             held = [agent for agents in history.started[history.recoverable].agents.values() for agent in agents]
             stranded &= {*held, *(cluster.workload.names.now(first_of(agent)) for agent in held)}
-        return bool(stranded.difference(*(each.agents for each in live)))
+        return bool(stranded.difference(*(record.agents for record in live)))
 
     def rolled_back(self, ledger: Ledger, command: dict[str, Any], before: int) -> None:
-        """The entry that begins an incarnation was applied.
+        """Check and record the ledger entry that starts an incarnation.
 
         Args:
-            ledger: Of the replica that has applied it.
+            ledger: The ledger of the replica that applied the entry.
             command: The entry.
             before: Incarnation that it ends.
 
@@ -106,7 +108,7 @@ class Placements:
         request = None if asked is None else asked[1]
         where = f"incarnation {incarnation} from epoch {epoch} ({command['cause'][:60]})"
         if asked is not None and asked[0].kind == "wrong":
-            raise Violation("I36", f"{where} begins, though it was asked for what cannot be: {request}")
+            raise Violation("I36", f"{where} starts despite an invalid request: {request}")
         cuts = cluster.handovers.restored_cuts(epoch, incarnation)
         held = {agent: name for name, cut in cuts.items() for agent in cut.states}
         if epoch:
@@ -119,9 +121,9 @@ class Placements:
         for member in ledger.state.topology.members:
             for agent in (*member.agents, *filter(member.shards.__contains__, held)):
                 hosts.setdefault(agent, []).append(member.id)
-        for agent, at in sorted(hosts.items()):
-            if len(at) > 1:
-                raise Violation("I35", f"{where}: {agent} is hosted by {at}")
+        for agent, host_ids in sorted(hosts.items()):
+            if len(host_ids) > 1:
+                raise Violation("I35", f"{where}: {agent} is hosted by {host_ids}")
         # A name that an agent was given before belongs to it, although this epoch does not have it yet.
         for agent in sorted(renames.keys() - {*renames.values()} - self._given.keys()):
             if agent in hosts:
@@ -141,8 +143,8 @@ class Placements:
         self._given.update(dict.fromkeys(renames.values()))
         base = int(cluster.oracles.history.started[epoch].incarnation) if epoch else 0
         cluster.workload.names.began(incarnation, base, renames)
-        for name, found in (("renamed", renames), ("dropped", dropped)):
-            if found:
+        for name, agents in (("renamed", renames), ("dropped", dropped)):
+            if agents:
                 cluster.probes.hit(f"restore.{name}")
         if epoch and any(hosts.get(renames.get(agent, agent), [name]) != [name] for agent, name in held.items()):
             cluster.probes.hit("restore.elsewhere")
@@ -158,15 +160,15 @@ class Placements:
     ) -> None:
         epoch = int(command["epoch"])
         if request is not None and (request.epoch is not None or request.renames):
-            wanted = dict(request.renames)
+            expected = dict(request.renames)
         elif request is None and self._cluster.operator.has_named(epoch, command["cause"]):
             return  # an operator's request without a reason of its own
         else:
-            wanted = self.names_in(held, epoch, before)
-        found = {old: new for old, new in renames.items() if old in held and old != new}
-        if found != {old: new for old, new in wanted.items() if old in held and old != new}:
-            wanted = {old: new for old, new in wanted.items() if old != new}
-            raise Violation("I35", f"{where}: agents are renamed by {found}; asked for was {wanted}")
+            expected = self.names_in(held, epoch, before)
+        actual = {old: new for old, new in renames.items() if old in held and old != new}
+        if actual != {old: new for old, new in expected.items() if old in held and old != new}:
+            expected = {old: new for old, new in expected.items() if old != new}
+            raise Violation("I35", f"{where}: agents are renamed by {actual}; asked for was {expected}")
 
     def names_in(self, held: Iterable[str], epoch: int, before: int) -> dict[str, str]:
         """Names of an epoch's agents in a later incarnation, after all renames on the way."""
@@ -186,10 +188,10 @@ class Placements:
             names[agent] = name
         return names
 
-    # --- when everybody has its part -----------------------------------------------------------------------------------
+    # --- after all members restored -----------------------------------------------------------------------------------
 
     def _first_messages(self, epoch: int) -> list[bytes]:
-        """Messages of an epoch that were in flight to agents on demand that had not begun."""
+        """Return an epoch's in-flight messages to on-demand agents that did not exist yet."""
         sessions = self._cluster.oracles.history.started[epoch].sessions.values()
         cuts = [self._cluster.ghost.cuts[session, epoch] for session in sessions]
         sent = {stream: count for cut in cuts for stream, count in cut.sent.items()}
@@ -212,19 +214,19 @@ class Placements:
         ghost, beginning = cluster.ghost, self.beginning(incarnation)
         if not beginning.epoch:
             return
-        wanted: Counter[bytes] = Counter()
+        expected: Counter[bytes] = Counter()
         for cut in cluster.handovers.restored_cuts(beginning.epoch, incarnation).values():
-            wanted.update(renamed(data, beginning.renames) for data in cut.unrouted)
-        found: Counter[bytes] = Counter()
-        wanted.update(renamed(data, beginning.renames) for data in self._first_messages(beginning.epoch))
+            expected.update(renamed(data, beginning.renames) for data in cut.unrouted)
+        actual: Counter[bytes] = Counter()
+        expected.update(renamed(data, beginning.renames) for data in self._first_messages(beginning.epoch))
         for member in topology.members:
             if member.session in ghost.lives:  # one without agents may have died before it heard of its session
-                found.update(ghost.lives[member.session].inherited)
-        if found != wanted:
+                actual.update(ghost.lives[member.session].inherited)
+        if actual != expected:
             raise Violation(
                 "I35",
-                f"incarnation {incarnation}: {found.total()} messages wait for agents, {wanted.total()} did at the cut of epoch "
-                f"{beginning.epoch}, or they are others",
+                f"incarnation {incarnation}: the {actual.total()} unrouted messages differ from "
+                f"the {expected.total()} at the cut of epoch {beginning.epoch}",
             )
 
 

@@ -1,6 +1,7 @@
-"""I31: the effect ledger in the database ends no process that takes part in a rollback, unless somebody has settled its step.
+"""Checks that the database's effect ledger does not fence a process that takes part in a rollback (I31).
 
-Its fence is for those that were left out.
+The fence is meant for processes excluded from the new incarnation. A member may be stopped only if someone else has
+settled its step.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ if TYPE_CHECKING:
 
 
 def check_not_refused(life: ParticipantLife) -> None:
-    """A process has ended. Raises `Violation`."""
+    """Raise `Violation` if a process exited because it was fenced while its session was still live."""
     leader = life.cluster.log.leader
     if not life.cluster.options.database or leader is None or REFUSED not in life.ended:
         return

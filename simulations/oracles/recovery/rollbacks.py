@@ -1,7 +1,10 @@
-"""I22 to I28: after a rollback nothing old has an effect, an incarnation is entered once, and agents get back what the epoch had.
+"""Checks rollbacks (invariants I22 to I28).
 
-What an agent must get back comes from the ghost log, not from the store: its state and mailbox at the cut, and behind that, channel by channel,
-the messages that were sent to it before the sender's cut and not received before its own.
+A rollback restores all participants from one epoch and starts a new incarnation. Nothing from an older incarnation may
+have an effect afterwards, and each participant enters an incarnation once.
+
+The expected state comes from the simulator's own record of the cut, not from the store. Each agent must get back its
+state and mailbox, followed, channel by channel, by the messages that were in flight to it.
 """
 
 from __future__ import annotations
@@ -40,7 +43,7 @@ class Rollbacks:
         self.totals: dict[int, int] = {}
         """Epoch -> the workload's total in it, judged by I5."""
         self.count = 0
-        """Incarnations with a restore order."""
+        """Number of incarnations for which a restore command was sent."""
         self._bases: dict[int, int] = {}
         """Incarnation -> epoch."""
         self._lives: dict[tuple[str, int], int] = {}
@@ -56,38 +59,43 @@ class Rollbacks:
         """Whether agents run in this incarnation."""
         return incarnation in self._begun
 
-    def ordered(self, life: ParticipantLife, order: Restore, effects: Sequence[Effect]) -> None:
-        """A restore order for this process has arrived; `effects` is what the machine made of it.
+    def ordered(self, life: ParticipantLife, command: Restore, effects: Sequence[Effect]) -> None:
+        """Check a restore command and the `effects` with which the state machine responded.
 
         Raises:
             Violation: I23, I27, I28.
         """
         cluster = life.cluster
-        if not cluster.store.is_durable(fence_key(order.incarnation)):
+        if not cluster.store.is_durable(fence_key(command.incarnation)):
             raise Violation(
-                "I23", f"{life.name} is ordered into incarnation {order.incarnation}, and the store is not fenced"
+                "I23", f"{life.name} is ordered into incarnation {command.incarnation}, and the store is not fenced"
             )
-        cluster.workload.check_fenced(order.incarnation)
-        if order.incarnation not in self._bases:
+        cluster.workload.check_fenced(command.incarnation)
+        if command.incarnation not in self._bases:
             self.count += 1
-        base = self._bases.setdefault(order.incarnation, order.epoch)
-        self._members[order.incarnation] = frozenset(member.id for member in order.members)
-        self._agents[order.incarnation] = {member.id: member.agents for member in order.members}
-        if base != order.epoch:
-            raise Violation("I28", f"incarnation {order.incarnation} begins from epoch {base} and from {order.epoch}")
-        if order.epoch and cluster.oracles.history.states.get(order.epoch) != "committed":
+        base = self._bases.setdefault(command.incarnation, command.epoch)
+        self._members[command.incarnation] = frozenset(member.id for member in command.members)
+        self._agents[command.incarnation] = {member.id: member.agents for member in command.members}
+        if base != command.epoch:
             raise Violation(
-                "I28", f"incarnation {order.incarnation} begins from epoch {order.epoch}, which is not committed"
+                "I28", f"incarnation {command.incarnation} begins from epoch {base} and from {command.epoch}"
             )
-        if self._lives.get((life.name, order.incarnation)) is not None and order.incarnation == life.ghost.incarnation:
+        if command.epoch and cluster.oracles.history.states.get(command.epoch) != "committed":
+            raise Violation(
+                "I28", f"incarnation {command.incarnation} begins from epoch {command.epoch}, which is not committed"
+            )
+        if (
+            self._lives.get((life.name, command.incarnation)) is not None
+            and command.incarnation == life.ghost.incarnation
+        ):
             if any(not isinstance(effect, SendControl) for effect in effects):
                 raise Violation(
-                    "I27", f"{life.name}: a repeated order into incarnation {order.incarnation} has an effect"
+                    "I27", f"{life.name}: a repeated order into incarnation {command.incarnation} has an effect"
                 )
             cluster.probes.hit("restore.repeated")
 
     def enters(self, life: ParticipantLife, incarnation: int) -> None:
-        """A process has obeyed an order, and the incarnation is on its disk.
+        """Check that only one session of a participant persists its entry into an incarnation.
 
         Raises:
             Violation: I24.
@@ -99,7 +107,7 @@ class Rollbacks:
             )
 
     def begun(self, life: ParticipantLife) -> None:
-        """The agents of a restored process begin to run.
+        """When restored agents first run, check that all members are restored and the conserved total is right.
 
         Raises:
             Violation: I5, I28.
@@ -114,7 +122,7 @@ class Rollbacks:
         if epoch and epoch not in self.totals:
             return  # its manifest was not judged, because a process died just when it became visible
         total = cluster.handovers.worth(cluster.handovers.staying(incarnation))
-        here: list[str] = []
+        present: list[str] = []
         for member in topology.members:
             if member.id not in self._members[incarnation]:
                 continue  # it has joined since, before any agent began to run
@@ -126,29 +134,29 @@ class Rollbacks:
                     "I28", f"{life.name} runs in incarnation {incarnation}, and {member.id} is not restored"
                 )
             total += other.opening or 0
-            here += self._agents[incarnation][member.id] if _by_agent(cluster) else [member.id]
+            present += self._agents[incarnation][member.id] if _by_agent(cluster) else [member.id]
         cluster.placements.check_heirs(topology, incarnation)
-        fresh = self._fresh(cluster, incarnation, here)
+        fresh = self._fresh(cluster, incarnation, present)
         if fresh is None:
             return
         if total != self.totals.get(epoch, 0) + fresh:
             raise Violation(
                 "I5",
-                f"incarnation {incarnation} begins with {total}; epoch {epoch} held {self.totals.get(epoch, 0)}, fresh agents "
-                f"bring {fresh}",
+                f"incarnation {incarnation} begins with {total}; epoch {epoch} held {self.totals.get(epoch, 0)}, "
+                f"fresh agents bring {fresh}",
             )
 
-    def _fresh(self, cluster: SimulatedCluster, incarnation: int, here: list[str]) -> int | None:
-        """Change of the total by agents that begin anew, and by those that were given up; None: not known, because a turn is running."""
+    def _fresh(self, cluster: SimulatedCluster, incarnation: int, present: list[str]) -> int | None:
+        """Return how new and abandoned agents change the total, or None if a turn running at the cut hides it."""
         beginning = cluster.placements.beginning(incarnation)
         epoch = beginning.epoch
         cuts = cluster.handovers.restored_cuts(epoch, incarnation)
         held = {name: tuple(cut.states) for name, cut in cuts.items()}
         workload = cluster.workload
         if not _by_agent(cluster):
-            return sum(workload.share(name) for name in here if name not in held)
+            return sum(workload.share(name) for name in present if name not in held)
         known = {beginning.renames.get(agent, agent) for agents in held.values() for agent in agents}
-        fresh = sum(workload.brings(agent) for agent in here if agent not in known)
+        fresh = sum(workload.brings(agent) for agent in present if agent not in known)
         for agent in sorted(agent for agents in held.values() for agent in agents):
             if beginning.renames.get(agent, agent) in beginning.dropped:
                 cut = next(cut for cut in cuts.values() if agent in cut.states)
@@ -158,90 +166,96 @@ class Rollbacks:
                 fresh -= sum(map(workload.carried_bytes, self._waiting(cluster, cuts, cut, agent, epoch)))
         return fresh
 
-    def restored(self, life: ParticipantLife, order: Restore, loaded: Loaded) -> None:
-        """The agents of a process were loaded.
+    def restored(self, life: ParticipantLife, command: Restore, loaded: Loaded) -> None:
+        """Compare the agents that a process has loaded with their state at the cut.
 
         Raises:
             Violation: I26.
         """
         cluster = life.cluster
-        if cluster.incarnation_on_disk(life) < order.incarnation:
-            raise Violation("I24", f"{life.name} loads incarnation {order.incarnation}, which is not on its disk")
-        cluster.probes.hit("restore.loaded_epoch" if order.epoch else "restore.loaded_start")
-        if cluster.recorded is not None and order.epoch == cluster.recorded.epoch:
-            return  # the ghost log was not there at this cut
-        cuts = cluster.handovers.restored_cuts(order.epoch, order.incarnation)
-        me = next(member for member in order.members if member.id == life.name)
+        if cluster.incarnation_on_disk(life) < command.incarnation:
+            raise Violation("I24", f"{life.name} loads incarnation {command.incarnation}, which is not on its disk")
+        cluster.probes.hit("restore.loaded_epoch" if command.epoch else "restore.loaded_start")
+        if cluster.recorded is not None and command.epoch == cluster.recorded.epoch:
+            # The epoch predates this simulation, so there is no ground truth for it.
+            return
+        cuts = cluster.handovers.restored_cuts(command.epoch, command.incarnation)
+        me = next(member for member in command.members if member.id == life.name)
         placed = {*me.agents, *(agent for cut in cuts.values() for agent in cut.states if agent in me.shards)}
         if {host.id for host in loaded.hosts} != placed:
             raise Violation(
                 "I26", f"{life.name} is to host {sorted(placed)}, and has {[host.id for host in loaded.hosts]}"
             )
-        renames = cluster.placements.beginning(order.incarnation).renames
-        firsts = {new: old for old, new in renames.items()}
+        renames = cluster.placements.beginning(command.incarnation).renames
+        old_names = {new: old for old, new in renames.items()}
         forms = cluster.workload.forms
-        had = life.ghost.had
+        seen_inputs = life.ghost.had
         for host in loaded.hosts:
-            # An agent with the former name of one in the epoch is another agent.
-            was = firsts.get(host.id, "" if host.id in renames else host.id)
-            source = next((name for name, cut in cuts.items() if was in cut.states), None)
+            # A new agent that reuses a renamed agent's old name has no state in the epoch.
+            old_name = old_names.get(host.id, "" if host.id in renames else host.id)
+            source = next((name for name, cut in cuts.items() if old_name in cut.states), None)
             if source is None:
                 continue  # a fresh agent: its mailbox has the start message, and I5 judges the total
             cut = cuts[source]
             state = forms.at_cut(host)
-            if cut.states[was] and state and state != cut.states[was]:
+            if cut.states[old_name] and state and state != cut.states[old_name]:
                 raise Violation(
-                    "I26", f"{life.name}: {host.id} does not have the state of its cut of epoch {order.epoch}"
+                    "I26", f"{life.name}: {host.id} does not have the state of its cut of epoch {command.epoch}"
                 )
-            cut.failed[was].renamed(renames).check(f"{life.name}, {host.id} from epoch {order.epoch}", Failed.of(host))
-            waiting = self._waiting(cluster, cuts, cut, was, order.epoch)
-            had |= cut.had
-            had.update(message.id for message in map(_decode, waiting) if came_with_token(message.source, message.id))
+            cut.failed[old_name].renamed(renames).check(
+                f"{life.name}, {host.id} from epoch {command.epoch}", Failed.of(host)
+            )
+            waiting = self._waiting(cluster, cuts, cut, old_name, command.epoch)
+            seen_inputs |= cut.had
+            seen_inputs.update(
+                message.id for message in map(_decode, waiting) if came_with_token(message.source, message.id)
+            )
             expected = [renamed(data, renames) for data in waiting]
             mailbox = [data for envelope, data in host.unhandled() if envelope.type != RESTORED_TYPE]
             if mailbox != expected:
                 raise Violation(
                     "I26",
-                    f"{life.name}: {host.id} has {len(mailbox)} messages, {len(expected)} were there or on their way at its "
-                    f"cut of epoch {order.epoch}, or they are others",
+                    f"{life.name}: the {len(mailbox)} messages of {host.id} differ from the {len(expected)} "
+                    f"that were queued or in flight at the cut of epoch {command.epoch}",
                 )
-            if len(host.timers) != len(cut.timers[was]):
+            if len(host.timers) != len(cut.timers[old_name]):
                 raise Violation(
-                    "I26", f"{life.name}: {host.id} has {len(host.timers)} timers of {len(cut.timers[was])}"
+                    "I26", f"{life.name}: {host.id} has {len(host.timers)} timers of {len(cut.timers[old_name])}"
                 )
-            if all(self._age_is_known(cluster, each) for each in (order.epoch, *order.ages)):
-                before = {renamed(data, renames): due for data, due in cut.timers[was].items()}
+            if all(self._age_is_known(cluster, epoch) for epoch in (command.epoch, *command.ages)):
+                before = {renamed(data, renames): due for data, due in cut.timers[old_name].items()}
                 check_due(f"{life.name}, {host.id}", timers_of(host), before)
 
     @staticmethod
     def _age_is_known(cluster: SimulatedCluster, epoch: int) -> bool:
-        """Whether each leader can tell how old an epoch is without a wall clock: it was there when the epoch started."""
+        """Whether every coordinator saw the epoch start, and so knows its age without a wall clock."""
         return len(cluster.oracles.history.heard.get(epoch, ())) == len(cluster.log.names)
 
     @staticmethod
     def _waiting(
         cluster: SimulatedCluster, cuts: dict[str, GhostCut], cut: GhostCut, agent: str, epoch: int
     ) -> list[bytes]:
-        """Messages in an agent's mailbox at the cut, and behind them those on their way to it, channel by channel."""
-        found = [data for data in cut.mailboxes[agent] if _decode(data).type != RESTORED_TYPE]
-        had = set(cut.had)
+        """Return an agent's mailbox at the cut, followed by the messages in flight to it, channel by channel."""
+        messages = [data for data in cut.mailboxes[agent] if _decode(data).type != RESTORED_TYPE]
+        seen_inputs = set(cut.had)
         for name in sorted(cuts):
             for stream, sent in cuts[name].sent.items():
                 if stream.target_session != cut.line or stream.incarnation != _incarnation(cluster, epoch):
                     continue
-                flying = stream.sent[cut.received.get(stream, 0) : sent]
-                if flying:
+                in_flight = stream.sent[cut.received.get(stream, 0) : sent]
+                if in_flight:
                     cluster.probes.hit("restore.in_flight")
-                for data in flying:
+                for data in in_flight:
                     message = _decode(data)
                     if message.target != agent:
                         continue
                     if came_with_token(message.source, message.id):
-                        if message.id in had:
-                            continue  # the agent had been given this input by another way
-                        had.add(message.id)
-                    found.append(data)
-        return found
+                        if message.id in seen_inputs:
+                            # The agent already received this input by another route.
+                            continue
+                        seen_inputs.add(message.id)
+                    messages.append(data)
+        return messages
 
 
 def _by_agent(cluster: SimulatedCluster) -> bool:

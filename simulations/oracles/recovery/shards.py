@@ -1,7 +1,7 @@
-"""I50 for the workload `customers`: an agent on demand begins once, and moves of its shard lose and double nothing.
+"""Checks that an on-demand agent is created once and that moving its shard loses or duplicates nothing (I50).
 
-The ghost log judges each cut, handover and restore of these agents, as of all others. This judge reads what the agents
-themselves have counted.
+In the `customers` workload, agents send each other numbered `Visit` messages and count those sent and received. This
+oracle compares the counts. The general oracles cover these agents' cuts, handovers and restores.
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ class ShardJudge:
     def __init__(self) -> None:
         self._noted: list[Violation] = []
         self.charges: dict[str, str] = {}
-        """What was paid -> its token."""
+        """Charge label -> id of the step that paid it."""
 
     def expect(self, holds: bool, otherwise: str, invariant: str = "I50") -> None:  # noqa: FBT001 - as assert
-        """Note a violation. Raised in a handler, it would count as the failure of its turn."""
+        """Record a violation for later. Raising it inside a handler would only fail that turn."""
         if not holds:
             self._noted.append(Violation(invariant, otherwise))
 
@@ -43,10 +43,12 @@ class ShardJudge:
         if self._noted:
             raise self._noted[0]
 
-    def charged(self, what: str, token: str) -> None:
-        """The bank has made a charge."""
-        self.expect(what not in self.charges, f"{what} is paid as {self.charges.get(what)}, and as {token}", "I29")
-        self.charges[what] = token
+    def charged(self, charge: str, token: str) -> None:
+        """Record a charge and check that it is not a duplicate."""
+        self.expect(
+            charge not in self.charges, f"{charge} is paid as {self.charges.get(charge)}, and as {token}", "I29"
+        )
+        self.charges[charge] = token
 
     def check_epoch(self, cluster: SimulatedCluster, epoch: int) -> None:
         """Each shard is in the epoch once. Each visit that was sent has been handled, or is on its way once.
@@ -58,30 +60,31 @@ class ShardJudge:
         rows = [member.shards for member in reader.manifest.members if member.shards]
         for cls in cluster.workload.hosted:
             numbers = sorted(number for row in rows for number in row.numbers(cls.kind))
-            self.expect(numbers == [*range(SHARDS)], f"epoch {epoch} has not each shard of {cls.kind} once")
+            self.expect(numbers == [*range(SHARDS)], f"epoch {epoch} does not have each shard of {cls.kind} once")
         sent: Counter[tuple[str, str, int]] = Counter()
-        found: Counter[tuple[str, str, int]] = Counter()
+        accounted: Counter[tuple[str, str, int]] = Counter()
         for agent in reader.agents():
             state = reader.state(agent).fields
             sent.update((agent, to, n + 1) for to, count in state.get("sent", {}).items() for n in range(count))
-            found.update((by, agent, n + 1) for by, count in state.get("got", {}).items() for n in range(count))
+            accounted.update((by, agent, n + 1) for by, count in state.get("got", {}).items() for n in range(count))
         for message in messages_in(reader):
             if message.type == "Visit" and (number := msgspec.msgpack.decode(message.body).get("number")):
-                found[message.source, message.target, number] += 1
+                accounted[message.source, message.target, number] += 1
         self.expect(
-            sent == found, f"epoch {epoch} lacks the visits {[*sent - found]}, and has {[*found - sent]} too many"
+            sent == accounted,
+            f"epoch {epoch} lacks the visits {[*sent - accounted]}, and has {[*accounted - sent]} too many",
         )
         self.raise_noted()
 
     def demand_settled(self, cluster: SimulatedCluster) -> None:
-        """In a healed world all work ends, and the hosts have equal shares.
+        """Require all work to finish and the shards to be balanced once the faults have ended.
 
         Raises:
             LivenessViolation: I50.
         """
-        end = cluster.world.now + SETTLED_NS
+        deadline = cluster.world.now + SETTLED_NS
         while problem := _unsettled(cluster):
-            if cluster.world.now >= end:
+            if cluster.world.now >= deadline:
                 raise LivenessViolation("I50", problem)
             cluster.world.run(cluster.world.now + SECOND // 2)
 
@@ -95,10 +98,10 @@ def _unsettled(cluster: SimulatedCluster) -> str:
         if sum(counts) != SHARDS or max(counts) - min(counts) >= len(counts):
             return f"the hosts have {counts} shards of {cls.kind}"
     waiting = [
-        " ".join((host.id, *(each.reason for each in host.retrying())))
+        " ".join((host.id, *(retry.reason for retry in host.retrying())))
         for life in lives
         for host in life.ghost.sleep.hosts()
-        if host.unhandled() or not all(is_tick(each[2]) for each in host.timers)
+        if host.unhandled() or not all(is_tick(timer[2]) for timer in host.timers)
     ]
     waiting += [target for life in lives for target, _ in life.ghost.unrouted]
     return f"messages still wait for {waiting}" if waiting else ""

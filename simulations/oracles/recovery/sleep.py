@@ -1,8 +1,9 @@
-"""I51: sleep changes nothing of an agent, and a forgotten one is gone.
+"""Checks that sleeping (eviction from memory) does not change an agent, and that a deleted one is gone (I51).
 
-The ghost log keeps each agent as it fell asleep, and shows it to the other judges as if it were in memory. So these compare
-it with each cut, log, restore and handover. When it wakes, it must be that agent again. At each cut the process
-must know exactly these agents as asleep, and when they have to wake, whether their records are in its memory or in its files.
+The oracle keeps each agent as it was when it fell asleep, and presents it to the other oracles as if it were in memory,
+so they compare it with each cut, log, restore and handover. It must wake unchanged. At each cut, the process must list
+exactly these agents as asleep and know when to wake them, whether their records are in memory or have been spilled to
+disk (*filed*).
 """
 
 from __future__ import annotations
@@ -40,26 +41,27 @@ class GhostSleep:
 
     def hosts(self, in_memory: Iterable[AgentHost] | None = None) -> list[AgentHost]:
         """All agents of the process, asleep or not."""
-        found = dict(self.asleep)
+        hosts = dict(self.asleep)
         for host in self._life.hosts if in_memory is None else in_memory:
+            # A waking agent has no state yet, but may already have new messages.
             if host.stored is not None:
-                if host.id not in found:
+                if host.id not in hosts:
                     raise Violation("I51", f"{self._life.name} wakes {host.id}, which does not sleep there")
-                seen = found[host.id] = copy(found[host.id])
-                seen.mailbox, seen.letters = deque((*seen.mailbox, *host.mailbox)), host.letters
-            elif host.id in found:
+                waking = hosts[host.id] = copy(hosts[host.id])
+                waking.mailbox, waking.letters = deque((*waking.mailbox, *host.mailbox)), host.letters
+            elif host.id in hosts:
                 raise Violation("I51", f"{self._life.name} has another {host.id} beside the one that sleeps")
             elif not host.forgotten:
-                found[host.id] = host
-        return list(found.values())
+                hosts[host.id] = host
+        return list(hosts.values())
 
     def fell_asleep(self, host: AgentHost) -> None:
-        """An agent has left memory."""
+        """Keep an agent that was evicted from memory."""
         self.asleep[host.id] = host
         self._life.cluster.probes.hit("waiting.fell_asleep" if host.mailbox else "sleep.fell_asleep")
 
     def woke(self, host: AgentHost) -> None:
-        """An agent has its state again."""
+        """Check that an agent woke exactly as it fell asleep."""
         before, form = self.asleep.pop(host.id, None), self._life.cluster.workload.forms.at_cut
         if before is None or (form(host), timers_of(host)) != (form(before), timers_of(before)):
             raise Violation("I51", f"{self._life.name}: {host.id} wakes with another state or other timers")
@@ -68,20 +70,20 @@ class GhostSleep:
         self._life.cluster.probes.hit("sleep.woken_by_message" if host.mailbox else "sleep.woken_by_timer")
 
     def cut(self, driver: Driver) -> None:
-        """The process has taken a cut."""
+        """At a cut, check the process's index of sleeping agents and their timers and questions."""
         name, asleep, hit = self._life.name, driver.sleepers.asleep, self._life.cluster.probes.hit
-        meant = sorted(agent for agent in self.asleep if driver.core.roster.get(agent) is None)
+        expected = sorted(agent for agent in self.asleep if driver.core.roster.get(agent) is None)
         listed = list(asleep.after(""))
-        if listed != meant or len(asleep) != len(meant):
-            raise Violation("I51", f"{name} counts {len(asleep)} sleepers and lists {listed}; there are {meant}")
-        filed = [agent for agent in meant if agent in asleep.filed]
+        if listed != expected or len(asleep) != len(expected):
+            raise Violation("I51", f"{name} counts {len(asleep)} sleepers and lists {listed}; there are {expected}")
+        filed = [agent for agent in expected if agent in asleep.filed]
         dues = [due for agent in filed if (due := first_timer(driver.sleepers.record(agent))) is not None]
         alarm = asleep.filed.next_due()
         if dues and (alarm is None or alarm > min(dues)):
             raise Violation("I51", f"{name} looks at its sleeper files at {alarm}; a timer there is due at {min(dues)}")
         asked = sorted((agent, token) for agent, host in self.asleep.items() for token in host.questions)
-        found = [each for each in driver.sleeping.find() if each.token]
-        shown = sorted((each.agent, each.token) for each in found)
+        questions = [question for question in driver.sleeping.find() if question.token]
+        shown = sorted((question.agent, question.token) for question in questions)
         if shown != asked or driver.sleeping.count() != len(asked):
             raise Violation("I62", f"{name} counts {driver.sleeping.count()} and lists {shown}; asleep are {asked}")
         for probe, seen in (
@@ -95,16 +97,16 @@ class GhostSleep:
                 hit(probe)
 
     def forgotten(self, agent: str) -> None:
-        """An agent has ended."""
+        """Record that an agent was deleted."""
         slept = self.asleep.pop(agent, None) is not None
         self._life.cluster.probes.hit("sleep.forgotten_asleep" if slept else "sleep.forgotten")
 
     def released(self, gone: Shards) -> None:
-        """These shards have left."""
+        """Drop the sleeping agents of released shards."""
         self.asleep = {agent: host for agent, host in self.asleep.items() if agent not in gone}
 
     def adopted(self, records: Iterable[AgentSnapshot]) -> list[AgentHost]:
-        """The process has taken these records over. Returns the agents that they stand for."""
+        """Load and return the sleeping agents whose records the process has taken over."""
         cluster, hosts = self._life.cluster, []
         read = partial(ChunkReader(cluster.store.meant).join, size_max=CONTENT_BYTES_MAX)
         for record in records:
@@ -117,5 +119,5 @@ class GhostSleep:
 
 
 def _turn_of(host: AgentHost, messages: int) -> object:
-    deadlines = {token: each.deadline for token, each in host.questions.items()}
+    deadlines = {token: question.deadline for token, question in host.questions.items()}
     return [*host.mailbox][:messages], host.frozen_journal(0)[0], deadlines

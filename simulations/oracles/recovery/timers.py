@@ -1,8 +1,4 @@
-"""A timer comes when it was set to come, whatever clocks say (I39).
-
-The simulator knows when each timer was due before everybody went back, or before its host died. Afterwards it must be due at the same
-moment, as far as anybody can know it.
-"""
+"""Checks that timers keep their due time across rollbacks and crashes, even if wall clocks jump (invariant I39)."""
 
 from __future__ import annotations
 
@@ -17,8 +13,9 @@ if TYPE_CHECKING:
     from participant.agents.hosting.host import AgentHost
 
 OFF_NS_MAX: Final = 60 * SECOND
-"""An epoch is as old as its start, and a cut comes up to a deadline later. A coordinator may hear of the start late, too. Clocks that
-are set jump by up to an hour."""
+"""Tolerance for a restored timer. An epoch's age counts from its start, but a cut may be up to a deadline later, and a
+coordinator may learn of the start late. Injected clock jumps are much larger: up to an hour.
+"""
 
 
 def timers_of(host: AgentHost) -> dict[bytes, int]:
@@ -35,5 +32,5 @@ def check_due(where: str, due: Mapping[bytes, int], before: Mapping[bytes, int])
     for data, at in due.items():
         off_ns = at - before.get(data, at)
         if abs(off_ns) > OFF_NS_MAX:
-            word = "late" if off_ns > 0 else "early"
-            raise Violation("I39", f"{where}: a timer is due {abs(off_ns) / SECOND:.0f} s too {word}")
+            direction = "late" if off_ns > 0 else "early"
+            raise Violation("I39", f"{where}: a timer is due {abs(off_ns) / SECOND:.0f} s too {direction}")

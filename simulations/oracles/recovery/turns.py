@@ -1,19 +1,22 @@
-"""I17 to I19, I22 and I31 with logs of turns: a crash undoes nothing that anybody has seen, and nobody else goes back.
+"""Checks recovery from turn logs: a crash undoes nothing observable and rolls back nobody else (I17-I19, I22, I31).
 
-`TurnLog` writes records that belong together as one group. Behind each group the ghost log notes the state of the participant: a *moment*. A
-process that comes back from its log must be in one of these moments, with states, mailboxes, timers and unrouted messages. It must not be an
-earlier one than:
+A *lineage* is the series of a participant's sessions that continue from one log. The log's *base* names the state to
+which its records apply. A *recovery worker* replays a lost participant's log inside another host.
 
-* the last of its messages that a receiver has been given;
-    * the last message that it has acknowledged;
-    * the last of its outputs that a sink has taken;
-    * its cut of an epoch that is sealed or committed.
+`TurnLog` writes related records as one group. After each group, the oracle captures the participant's state as a
+*recovery point*. A process that recovers from the log must match one of these points in its states, mailboxes, timers
+and unrouted messages. That point must not precede:
 
-Everything behind that moment was undone. The ghost log takes its streams, clocks and outputs back to it, and the next process continues with
-them in the same line (`protocol.channels.resumption`). So for all other judges the line looks like one process.
+* its last message that a receiver was given;
+* the last message that it acknowledged;
+* its last output that a sink accepted;
+* its cut of a sealed or committed epoch.
 
-A lost participant must come back from its log, unless its disk was damaged or its line had written nothing yet. A rollback begins only if one
-could not do so, or if an operator wanted it (I31).
+Everything after that point is undone. The simulator rewinds its own record of streams, clocks and outputs, and the next
+process continues from there, so other oracles see a lineage as one process.
+
+A lost participant must recover from its log unless its disk was damaged or its lineage had written nothing. A rollback
+may start only if a participant could not recover or an operator requested it (I31).
 """
 
 from __future__ import annotations
@@ -52,7 +55,7 @@ _decode = msgspec.msgpack.Decoder(Envelope).decode
 
 
 class Moment:
-    """The state of a participant behind a group of records in its log."""
+    """A recovery point: a participant's state after a group of log records."""
 
     __slots__ = (
         "agents",
@@ -103,9 +106,9 @@ def _line_of(message: Envelope) -> tuple[str, bytes]:
 
 
 def agent_now(host: AgentHost, state: bytes) -> AgentNow:
-    """The state of a host's agent, without messages that it gets only because it came back."""
+    """Capture an agent, omitting the restore notifications in its mailbox."""
     waiting = [message for message in host.unhandled() if message[0].type != RESTORED_TYPE]
-    # While one of them waits for its retry, only the order of each sender counts. A timer that has failed holds up no other.
+    # While a message awaits a retry, only per-sender order is guaranteed. A failed timer blocks no other timer.
     mailbox = [data for _, data in sorted(waiting, key=lambda message: _line_of(message[0]))]
     return AgentNow(state, mailbox, timers_of(host), Failed.of(host))
 
@@ -118,11 +121,11 @@ class _Line:
         """The process that has the line now."""
         self.beginning = first.number
         self.moments = [first]
-        """Moments, oldest first."""
+        """Recovery points, oldest first."""
         self.cuts: list[tuple[int, int]] = []
         """Cuts: (number in the log, epoch)."""
         self.over = False
-        """Its incarnation has ended, or it has left in order, so nobody continues it."""
+        """The lineage ended with its incarnation or a graceful shutdown, and cannot be continued."""
         self.by_stand_in = False
         """A stand-in has written its first base."""
         self.raced: GhostLife | None = None
@@ -150,13 +153,14 @@ class Turns:
         self._adopting: dict[str, None] = {}
         """Agents that are to have another host when the next incarnation begins."""
         self.may_go_back = False
-        """`cleancut recover` had less than the whole ledger or store, or came in the middle of a change. That may cost a rollback."""
+        """A rollback is allowed: `cleancut recover` had an incomplete ledger or store, or interrupted a change."""
         self._begun_anew: dict[str, None] = {}
-        """Participants that justify a rollback."""
+        """Participants that restarted without their log, which justifies a rollback."""
         self._claimed: dict[str, GhostLife] = {}
         """Participant -> the process that has taken over its log, until a line begins there."""
         self._overtaken: dict[GhostLife, int | None] = {}
-        """Process that went on after a later one -> the last record of its first group since; None: there is none yet."""
+        """Process that rejoined after its successor -> last record of its first group since, or None if it wrote none.
+        """
         self._flushed: dict[GhostLife, int] = {}
         self.events: dict[int, int] = {}
         """Line -> number of its events in the ghost log."""
@@ -164,7 +168,7 @@ class Turns:
     # --- as things happen ---------------------------------------------------------------------------------------------
 
     def began(self, life: GhostLife, number: int, before: Moment | None = None) -> None:
-        """A line begins. It has what its base says, and nothing else."""
+        """Start a lineage whose first recovery point is its base."""
         if (line := self._lines.get(_key(life))) is not None and line.by_stand_in:
             life.superseded, self._overtaken[life] = True, None  # as in `goes_on`
             return
@@ -175,12 +179,12 @@ class Turns:
         self._claimed.pop(life.name, None)
 
     def moment(self, life: GhostLife, number: int) -> Moment:
-        """The present moment of a participant."""
+        """Capture a participant's current state as a recovery point."""
         events = self.events.get(life.line, 0)
         return Moment(number, life, events, self._ghost.outputs.count(life.line, life.incarnation))
 
     def flushed(self, life: GhostLife, number: int) -> None:
-        """The log up to this number has everything that has happened so far."""
+        """Add a recovery point: the log up to record `number` covers everything so far."""
         if self._overtaken.get(life, 0) is None and number > self._flushed.get(life, 0):
             self._overtaken[life] = number
         self._flushed[life] = number
@@ -195,7 +199,7 @@ class Turns:
             line.raced = None if newest is None or newest.ghost is life else newest.ghost
 
     def synced(self, life: GhostLife, number: int) -> None:
-        """A process takes its log for durable up to this number, and lets out what rests on that.
+        """Check that a superseded process does not treat new records as durable, which would release their messages.
 
         Raises:
             Violation: I22.
@@ -207,44 +211,44 @@ class Turns:
             )
 
     def cut(self, life: GhostLife, epoch: int, number: int) -> None:
-        """Its local state was recorded behind this number of the log."""
+        """Record that the cut of an epoch follows log record `number`."""
         line = self._lines.get(_key(life))
         if line is not None and line.life is life:
             line.cuts.append((number, epoch))
 
     def committed(self, life: GhostLife, epoch: int) -> None:
-        """The epoch is sealed, so the participant never goes back behind its cut of it."""
+        """Discard the recovery points before a committed epoch's cut, since recovery must never use them."""
         line = self._lines.get(_key(life))
         if line is not None and line.life is life:
-            number = next((each for each, cut in line.cuts if cut == epoch), 0)
+            number = next((record for record, cut in line.cuts if cut == epoch), 0)
             first = max(0, bisect_right(line.moments, number, key=_number) - 1)
             del line.moments[:first]
 
     def halted(self, life: GhostLife) -> None:
-        """Its incarnation is over."""
+        """End the process's lineage."""
         line = self._lines.get(_key(life))
         if line is not None:
             line.over = True
 
     left = halted
 
-    # --- the way back -------------------------------------------------------------------------------------------------
+    # --- recovery -----------------------------------------------------------------------------------------------------
 
     def recovered(
         self,
         life: GhostLife,
-        found: TurnBase | None,
+        stored_base: TurnBase | None,
         base: TurnBase | None,
         number: int,
         streams: Mapping[str, ResumedStreams],
         unrouted: Iterable[Delivery],
         hosts: Iterable[AgentHost],
     ) -> None:
-        """A process has read its log, and has not registered yet.
+        """Check the state that a process has read from its log, before it registers.
 
         Args:
             life: The process.
-            found: The base on its disk.
+            stored_base: The base on its disk.
             base: The base that it uses; None: none.
             number: The log's last record.
             streams: Where its streams continue.
@@ -256,9 +260,10 @@ class Turns:
         """
         cluster, name = self.cluster, life.name
         if cluster.fleet.has_lost_log(life):
-            return  # another process has taken it during the replay, so this one ends with its first commit
+            # Another process took the log over during the replay, so this one will exit at its first commit.
+            return
         self._came_back.pop(name, None)
-        self._bases[name] = found
+        self._bases[name] = stored_base
         if base is None:
             return
         key = (name, base.incarnation, base.line)
@@ -280,12 +285,13 @@ class Turns:
         cluster.probes.hit("turns.recovered")
         if lost:
             cluster.probes.hit("turns.unseen_lost")
-        # Records that came while it read may keep it from writing. Then it ends, and the next process finds them.
+        # Records appended during the replay may fence this process. It then exits and its successor finds them, so they
+        # must not be discarded yet.
         if not (lost and line.raced is life):
             self._go_back(line, moment)
 
     def _begun_by_stand_in(self, life: GhostLife, line: _Line | None, base: TurnBase, hosts: list[AgentHost]) -> _Line:
-        """Of a line whose process has written no base, only the first moment is left. Nobody may have seen a later one."""
+        """Reset a lineage without a base to its first recovery point. No later state may have been observed."""
         self.cluster.probes.hit("turns.begun_by_stand_in" if base.order is None else "turns.restored_by_stand_in")
         if line is None:
             lost = copy.copy(self._ghost.lives[base.line] if base.order is not None else life)
@@ -303,9 +309,9 @@ class Turns:
         return any(line.raced is life for line in self._lines.values())
 
     def claimed(self, life: GhostLife, number: int) -> None:
-        """A process has written a record of its own behind what it has read. No other process can write behind that.
+        """Record that a process took over the log by appending a record, which fences all other writers.
 
-        An earlier process that was frozen may still have the session and become a member. It begins turns, and the log refuses them.
+        A frozen predecessor may still hold the session and rejoin. It can start turns, but the log rejects them.
         """
         self._claimed[life.name] = life
         self._flushed[life] = max(number, self._flushed.get(life, 0))
@@ -317,45 +323,48 @@ class Turns:
     def _moment_of(self, name: str, line: _Line, number: int) -> Moment:
         index = bisect_right(line.moments, number, key=_number) - 1
         if index < 0:
-            raise Violation("I17", f"{name} comes back from record {number}, behind which its epoch is committed")
+            raise Violation("I17", f"{name} recovers to record {number}, before a committed epoch's cut")
         return line.moments[index]
 
     def _compare(self, where: str, now: Mapping[str, AgentNow], moment: Moment, unrouted: Iterable[Delivery]) -> None:
         if sorted(now) != sorted(moment.agents):
             raise Violation("I17", f"{where}: it has {sorted(now)}, there were {sorted(moment.agents)}")
-        for agent, there in moment.agents.items():
-            here = self._before_firing(now[agent], there)
-            there.failed.check(f"{where}, {agent}", here.failed)
-            if here.state != there.state and here.state and there.state:
+        for agent, expected in moment.agents.items():
+            actual = self._before_firing(now[agent], expected)
+            expected.failed.check(f"{where}, {agent}", actual.failed)
+            if actual.state != expected.state and actual.state and expected.state:
                 raise Violation(
-                    "I17", f"{where}: {agent} is {_shown(here.state)}, it was {_shown(there.state)} in that moment"
+                    "I17", f"{where}: {agent} is {_shown(actual.state)}, it was {_shown(expected.state)} in that moment"
                 )
             # A timer that has fired is a message. From a log it comes back as a timer that is overdue.
-            wanted = [data for data in there.mailbox if data not in here.timers]
-            if here.mailbox != wanted:
+            wanted = [data for data in expected.mailbox if data not in actual.timers]
+            if actual.mailbox != wanted:
                 raise Violation(
-                    "I17", f"{where}: {agent} has {_types(here.mailbox)} before it, there were {_types(wanted)}"
+                    "I17", f"{where}: {agent} has the mailbox {_types(actual.mailbox)}, expected {_types(wanted)}"
                 )
-            fired = [data for data in there.mailbox if data in here.timers]
-            if sorted(here.timers) != sorted({**there.timers, **dict.fromkeys(fired)}):
-                raise Violation("I17", f"{where}: {agent} has {len(here.timers)} timers of {len(there.timers)}")
-            check_due(f"{where}, {agent}", here.timers, there.timers)
-        found = [(envelope.target, data) for envelope, data in unrouted]
-        if found != moment.unrouted:
-            raise Violation("I17", f"{where}: {len(found)} unrouted messages, there were {len(moment.unrouted)}")
+            fired = [data for data in expected.mailbox if data in actual.timers]
+            if sorted(actual.timers) != sorted({**expected.timers, **dict.fromkeys(fired)}):
+                raise Violation("I17", f"{where}: {agent} has {len(actual.timers)} timers of {len(expected.timers)}")
+            check_due(f"{where}, {agent}", actual.timers, expected.timers)
+        restored = [(envelope.target, data) for envelope, data in unrouted]
+        if restored != moment.unrouted:
+            raise Violation("I17", f"{where}: {len(restored)} unrouted messages, there were {len(moment.unrouted)}")
 
-    def _before_firing(self, here: AgentNow, there: AgentNow) -> AgentNow:
-        """No record says that a timer has fired. But a cut after the last record has its message, and no timer."""
+    def _before_firing(self, actual: AgentNow, expected: AgentNow) -> AgentNow:
+        """Turn fired timers back into due ones. Firing is not logged, but a cut after the last record reflects it."""
         now = self.cluster.world.now
-        due = {data: there.timers[data] for data in here.mailbox if there.timers.get(data, now + 1) <= now}
-        return here._replace(mailbox=[data for data in here.mailbox if data not in due], timers={**here.timers, **due})
+        due = {data: expected.timers[data] for data in actual.mailbox if expected.timers.get(data, now + 1) <= now}
+        return actual._replace(
+            mailbox=[data for data in actual.mailbox if data not in due], timers={**actual.timers, **due}
+        )
 
     def _check_seen(self, where: str, line: _Line, moment: Moment) -> None:
         for stream in line.life.outgoing_ever:
             if stream.delivered > moment.sent.get(stream, 0):
                 raise Violation(
                     "I17",
-                    f"{where}: {stream.delivered} messages of {stream} were received, it has sent {moment.sent.get(stream, 0)}",
+                    f"{where}: {stream.delivered} messages of {stream} were received, "
+                    f"but it has sent only {moment.sent.get(stream, 0)}",
                 )
         taken = self._ghost.outputs.taken_of(line.life.line, line.life.incarnation)
         if taken > moment.outputs:
@@ -364,7 +373,7 @@ class Turns:
         for number, epoch in line.cuts:
             if number > moment.number and states.get(epoch) in ("sealed", "committed"):
                 raise Violation(
-                    "I17", f"{where}: epoch {epoch} is {states[epoch]}, and its cut was behind record {number}"
+                    "I17", f"{where}: epoch {epoch} is {states[epoch]}, and its cut was after record {number}"
                 )
 
     def _check_acknowledged(self, where: str, name: str, base: TurnBase, streams: Mapping[str, ResumedStreams]) -> None:
@@ -384,7 +393,8 @@ class Turns:
             if peer.sending.acknowledged_through > received:
                 raise Violation(
                     "I17",
-                    f"{where}: {other.name} was told that it has {peer.sending.acknowledged_through} items, it has {received}",
+                    f"{where}: it acknowledged {peer.sending.acknowledged_through} items to {other.name}, "
+                    f"but has only {received}",
                 )
 
     def _check_flying(self, where: str, line: _Line, moment: Moment, streams: Mapping[str, ResumedStreams]) -> None:
@@ -393,14 +403,15 @@ class Turns:
             resumed = streams.get(stream.target)
             if resumed is None or stream.target_session != resumed.line:
                 continue
-            again = [message_payload(item) for item in resumed.items if item_kind(item) == KIND_MESSAGE]
+            resent = [message_payload(item) for item in resumed.items if item_kind(item) == KIND_MESSAGE]
             sent = stream.sent[: moment.sent.get(stream, 0)]
-            if again != sent[len(sent) - len(again) :]:
+            if resent != sent[len(sent) - len(resent) :]:
                 raise Violation("I6", f"{where}: what it sends again on {stream} is not what it had sent")
-            if len(sent) - len(again) > stream.delivered:
+            if len(sent) - len(resent) > stream.delivered:
                 raise Violation(
                     "I6",
-                    f"{where}: {stream.delivered} of {len(sent)} messages of {stream} arrived, it sends {len(again)} again",
+                    f"{where}: {stream.delivered} of {len(sent)} messages of {stream} arrived, "
+                    f"but it resends only {len(resent)}",
                 )
 
     def _go_back(self, line: _Line, moment: Moment) -> None:
@@ -421,7 +432,7 @@ class Turns:
         life.superseded = True
 
     def goes_on(self, life: GhostLife) -> None:
-        """A process is a member again, as the next session of its line.
+        """Check a process that rejoins as the next session of its lineage.
 
         Raises:
             Violation: I22, I24.
@@ -432,15 +443,14 @@ class Turns:
         named = self.line(life.session, incarnation)
         if line is None or key != (life.name, incarnation, named):
             raise Violation("I24", f"{life.name} goes on in {incarnation} as line {named}, and its log is {key}")
-        # A process whose log a later session has taken may hear of its topology late, even after a rollback.
+        # A process whose log was taken over may receive its topology late, even after a rollback.
         replaced = line.life.session > life.session and self.cluster.fleet.has_lost_log(life)
         if line.over and not replaced:
             raise Violation("I22", f"{life.name} goes on from incarnation {line.life.incarnation}, which is over")
         overtaken = line.moments[0].number > number or line.life.session > life.session
         if replaced or (self._claimed.get(life.name, life) is not life and overtaken):
-            # It was frozen while another process continued from its log. That one has a later session, or its epochs have
-            # committed. This one cannot know yet, and may run turns. They do not count only because its log takes none of
-            # them, so that nothing of them leaves; `synced` holds it to that.
+            # This process was frozen while a successor continued from its log. It cannot know that yet and may run
+            # turns. Ignoring them is safe only because the log rejects them, so nothing escapes; `synced` checks that.
             self.cluster.probes.hit("turns.overtaken")
             life.superseded, self._overtaken[life] = True, None
             return
@@ -463,7 +473,7 @@ class Turns:
     # --- from the log of the coordinators -----------------------------------------------------------------------------
 
     def entry_applied(self, coordinator: CoordinatorLife, command: dict[str, Any]) -> None:
-        """An entry was applied for the first time.
+        """Track registrations and adoptions when a ledger entry is first applied.
 
         Raises:
             Violation: I24, I31.
@@ -496,21 +506,21 @@ class Turns:
                 self._begins_anew(record.id, key, begun=ledger.state.incarnation_begun and not has_changed)
 
     def _check_needed(self, key: tuple[str, int, int], *, excused: bool) -> None:
-        """Where the logs are beside the ledger, a stand-in always goes on, also from a log that had not begun."""
+        """With logs and ledger in one database, check that a recovery worker continues the log, even an empty one."""
         line, states = self._lines.get(key), self.cluster.oracles.history.states
         in_epoch = line is not None and any(states.get(epoch) == "committed" for _, epoch in line.cuts)
         if not (excused or in_epoch or self._begun_anew or self.may_go_back or self._base_is_gone(key[0])):
-            raise Violation("I31", f"the stand-in of {key[0]} begins anew, so everybody goes back")
+            raise Violation("I31", f"the recovery worker of {key[0]} discards its log and forces a rollback")
 
     def _never_began(self, name: str, before: tuple[str, int, int]) -> None:
-        """The cluster goes on without a lost member, and nobody goes back."""
+        """Check that a lost member that was dismissed without a rollback had no agents."""
         line = self._lines.get(before)
         if line is not None and line.moments[-1].agents:
             raise Violation("I31", f"the cluster goes on without {name}, which had agents")
         self.cluster.probes.hit("turns.went_on_without")
 
     def _begins_anew(self, name: str, before: tuple[str, int, int], *, begun: bool) -> None:
-        """A lost member comes back without its log, so everybody has to go back."""
+        """Check that a member had a valid reason to restart without its log, which forces a rollback."""
         disk = self.cluster.disk_of(name)
         line = self._lines.get(before)
         if disk.harmed:
@@ -521,7 +531,7 @@ class Turns:
         elif begun and line is not None and not line.over and self._was_seen(line) and not self._base_is_gone(name):
             raise Violation(
                 "I31",
-                f"{name} comes back anew; nothing has happened to its disk, and others have seen what it was, {before}",
+                f"{name} discards its log although its disk is intact and its work was observed: {before}",
             )
         self._begun_anew[name] = None
 
@@ -529,7 +539,7 @@ class Turns:
         """Whether other participants have agents of a line by now, or will have them."""
         line = self._lines.get(key)
         agents = () if line is None else line.moments[-1].agents
-        member = next(each for each in ledger.state.topology.members if each.id == key[0])
+        member = next(member for member in ledger.state.topology.members if member.id == key[0])
         if not member.agents and not member.hosts:
             return True  # it had nothing to lose, so it counts as one that has left
         if line is not None and member.resumed != line.moments[-1].resumed and not self.cluster.options.database:
@@ -561,7 +571,7 @@ class Turns:
         )
 
     def rolled_back(self, incarnation: int, cause: str) -> None:
-        """An incarnation begins for this reason.
+        """Check that a rollback was justified.
 
         Raises:
             Violation: I31.
@@ -570,13 +580,13 @@ class Turns:
         operator = self.cluster.operator
         asked = cause.startswith(REASON) or operator.asked_by(cause) is not None
         # The cluster waits for a participant that stays away, for as long as the policy says.
-        patience_ns = self.cluster.options.takeover_ns
-        stays_away = 0 < patience_ns < PATIENT_NS or cause.partition(" ")[0] in self.cluster.absent
+        takeover_ns = self.cluster.options.takeover_ns
+        stays_away = 0 < takeover_ns < PATIENT_NS or cause.partition(" ")[0] in self.cluster.absent
         stays_away &= not self.cluster.options.database  # another host goes on from its log
         unfinished = incarnation > 2 and not self._ghost.rollbacks.has_begun(incarnation - 1)
-        founded = self.cluster.recorded is not None and not self._ghost.rollbacks.has_begun(incarnation - 1)
-        if not (self._begun_anew or unfinished or asked or stays_away or founded or self.may_go_back):
-            raise Violation("I31", f"incarnation {incarnation} begins, and nobody had to begin anew: {cause}")
+        from_recording = self.cluster.recorded is not None and not self._ghost.rollbacks.has_begun(incarnation - 1)
+        if not (self._begun_anew or unfinished or asked or stays_away or from_recording or self.may_go_back):
+            raise Violation("I31", f"incarnation {incarnation} starts with an unnecessary rollback: {cause}")
         self._begun_anew.clear()
         self.may_go_back = False
         # Lines end with their incarnation.

@@ -1,4 +1,9 @@
-"""I63: an undo, a redo or a copy gives exactly the state that it names, and agents go together or not at all."""
+"""Checks that undo, redo and copy produce exactly the requested state, atomically across agents (invariant I63).
+
+Each desk agent of the `undo` workload appends the jobs that it handles to its `seen` list, from which its other fields
+can be derived. Jobs may be forwarded along a route of desks, or set a timer. A cause and its effect must be undone
+together; `move` is the command that applies an undo or redo to such a downstream desk.
+"""
 
 # ruff: noqa: ANN401 - the workload's desks
 
@@ -19,11 +24,11 @@ if TYPE_CHECKING:
 PASSED: Final = "+"
 ALARM: Final = "a"
 RANG: Final = "!"
-"""How the name of a job ends if it was passed on, if it sets a timer, and if it is that timer."""
+"""Job name suffixes: the job was forwarded, sets a timer, or is that timer's message."""
 
 
 class UndoJudge(AwaitingForms):
-    """It sees each turn begin. With `cancels`, a message may be sent and never handled."""
+    """Compares each desk before and after a command. With `cancels`, a sent message may never be handled."""
 
     probes: Probes
 
@@ -47,40 +52,40 @@ class UndoJudge(AwaitingForms):
 
     def _check_fields(self, desk: Any) -> None:
         seen = desk.seen
-        found = dict(desk.places), getattr(desk, "last", None), [each[:20] for each in desk.restores if each]
-        wanted = {name: at for at, name in enumerate(seen)}, seen[-1] if seen else None, ["-" * 20, *seen]
-        if found != wanted or len(seen) != len(set(seen)):
-            self._wrong.append(f"{desk.id} has seen {seen}, and its other fields are {found}")
+        actual = dict(desk.places), getattr(desk, "last", None), [entry[:20] for entry in desk.restores if entry]
+        expected = {name: index for index, name in enumerate(seen)}, seen[-1] if seen else None, ["-" * 20, *seen]
+        if actual != expected or len(seen) != len(set(seen)):
+            self._wrong.append(f"{desk.id} has seen {seen}, and its other fields are {actual}")
 
     def moved(self, desk: Any) -> None:
-        """An order has changed a desk."""
+        """Check a desk that an undo, redo, move or copy command has just changed."""
         (message, before), after = self._turns[desk], desk.seen
-        verb, order = message.type.removeprefix(UNDO_PREFIX), msgspec.msgpack.decode(message.body)
+        verb, command = message.type.removeprefix(UNDO_PREFIX), msgspec.msgpack.decode(message.body)
         self.probes.hit(f"undo.{verb}")
         self._check_fields(desk)
         if verb == "copy":
-            right = order["before"] not in after and not before
-        elif verb == "redo" or (verb == "move" and order["places"][0]["first"] is None):
-            right = (desk.id, after, before) in self._undos
+            correct = command["before"] not in after and not before
+        elif verb == "redo" or (verb == "move" and command["places"][0]["first"] is None):
+            correct = (desk.id, after, before) in self._undos
         else:
             self._undos.append((desk.id, before, after))
-            right = after == before[: len(after)] and (self.cancels or after != before)
-            if order.get("before") in before:
-                right &= len(after) == before.index(order["before"])
+            correct = after == before[: len(after)] and (self.cancels or after != before)
+            if command.get("before") in before:
+                correct &= len(after) == before.index(command["before"])
             if verb == "move":
-                right &= all(each.endswith(PASSED) for each in before[len(after) :])
-        if not right:
-            self._wrong.append(f"{verb} {order} has brought {desk.id} from {before} to {after}")
+                correct &= all(job.endswith(PASSED) for job in before[len(after) :])
+        if not correct:
+            self._wrong.append(f"{verb} {command} has brought {desk.id} from {before} to {after}")
 
     def check_end(self, desks: list[Any]) -> None:
-        """All is quiet. Raises `Violation`."""
+        """Check the final states, and raise `Violation` for the first problem of the run."""
         seen = {desk.id: desk.seen for desk in desks}
         for desk in desks:
             self._check_fields(desk)
         pairs = [
-            (route[at], job + PASSED * at, route[at + 1], job + PASSED * (at + 1))
+            (route[hop], job + PASSED * hop, route[hop + 1], job + PASSED * (hop + 1))
             for job, route in self.routes.items()
-            for at in range(len(route) - 1)
+            for hop in range(len(route) - 1)
         ]
         pairs += [(desk, job, desk, job + RANG) for job in self.routes if job.endswith(ALARM) for desk in seen]
         for sender, cause, target, effect in pairs:

@@ -1,7 +1,8 @@
-"""I62: a turn that sleeps is listed, ends when its wait does, and gets the answer that was taken.
+"""Checks turns that are evicted from memory while they wait for a user's answer (invariant I62).
 
-Nobody answers twice. So a turn that oversleeps an answer, also one from before a crash or a rollback, never ends.
-`simulations.oracles.recovery.sleep` compares its mailbox and its journal when it wakes, and the lists at each cut.
+Such a turn must stay listed, wake when its wait ends, and receive the accepted answer. Simulated users never answer
+twice, so a turn that misses an answer, even one from before a crash or rollback, never finishes.
+`simulations.oracles.recovery.sleep` checks its mailbox and journal on waking, and the listings at each cut.
 """
 
 from __future__ import annotations
@@ -19,11 +20,11 @@ if TYPE_CHECKING:
     from simulations.cluster.participant import ParticipantLife
 
 _DONE_NS: Final = 90 * SECOND
-"""All jobs may wait behind each other, for some seconds each."""
+"""Long enough for all jobs to run in sequence, at several seconds each."""
 
 
 class WaitingJudge(ShardJudge):
-    """The judge of one run. Without a `shared` effect ledger, an answer counts only at the participant that took it."""
+    """Tracks jobs and answers. Without a `shared` effect ledger, an answer is valid only where it was accepted."""
 
     def __init__(self, *, shared: bool) -> None:
         super().__init__()
@@ -37,33 +38,33 @@ class WaitingJudge(ShardJudge):
         self.expect(holds, otherwise, "I62")
 
     def has_answer(self, life: ParticipantLife, token: str) -> bool:
-        """Whether a person was told that the ledger of this process has the question's end."""
+        """Whether a user was told that this process's effect ledger has the question's outcome."""
         return ("" if self._shared else life.name, token) in self._answered
 
     def answered(self, life: ParticipantLife, asked: Question, taken: int | None) -> None:
-        """A person is told so. `taken` is the answer, if it was the first."""
+        """Record that a question is closed. `taken` is the user's answer if it was the one accepted."""
         self._answered.add(("" if self._shared else life.name, asked.token))
         if taken is not None:
             self.seen(life, asked.question, taken)
 
     def seen(self, life: ParticipantLife, question: str, value: int) -> None:
-        """A person or a turn learns which answer counts."""
+        """Check that users and turns all see the same answer to a question."""
         first = self._values.setdefault(question, value)
         # A cancellation withdraws a question, and after a rollback it may be asked under another token.
         if self._shared and question.partition(" ")[0] not in self.cancelled:
             self.require(first == value, f"{question} has the answers {first} and {value}, at {life.name}")
 
     def demand_done(self, cluster: SimulatedCluster) -> None:
-        """In a healed world all jobs end, and nothing stays listed.
+        """Require all jobs to finish and no question to stay listed once the faults have ended.
 
         Raises:
             LivenessViolation: I62.
         """
-        world, end = cluster.world, cluster.world.now + _DONE_NS
-        while left := self._left(cluster):
+        world, deadline = cluster.world, cluster.world.now + _DONE_NS
+        while unfinished := self._left(cluster):
             self.raise_noted()
-            if world.now >= end:
-                raise LivenessViolation("I62", f"all is answered, and this is left: {left}")
+            if world.now >= deadline:
+                raise LivenessViolation("I62", f"all is answered, and this is left: {unfinished}")
             world.run(world.now + SECOND // 2)
 
     def _left(self, cluster: SimulatedCluster) -> list[str]:
@@ -74,5 +75,5 @@ class WaitingJudge(ShardJudge):
         if waiting := [f"the turn of {host.id}" for host in hosts if host.unhandled()]:
             return waiting
         done = {name for host in hosts for name, end in cast("Any", host.agent).ends.items() if end}
-        listed = [f"the question {each.question}" for life in lives for each in life.participant.questions()]
+        listed = [f"the question {question.question}" for life in lives for question in life.participant.questions()]
         return [*listed, *sorted(self.given - self.cancelled - done)]

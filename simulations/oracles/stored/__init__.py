@@ -1,1 +1,1 @@
-"""Judges of the store: objects stay there undamaged, and an epoch adds no more than it must."""
+"""Oracles that check that stored objects stay intact and that an epoch writes no more than necessary."""

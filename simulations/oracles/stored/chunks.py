@@ -1,7 +1,8 @@
-"""I12 over time: every chunk that a committed manifest names stays in the store, undamaged.
+"""Checks that every chunk that a committed manifest references stays intact in the store (invariant I12).
 
-`simulations.oracles.stored.durability` looks at an epoch when it becomes visible. But later epochs name its packs again, and aborted epochs leave
-packs behind. So this judge remembers all chunks that were ever named, and reads them again at the end.
+`simulations.oracles.stored.durability` checks an epoch when it becomes visible. But later epochs reuse its packs (files
+of chunks), and aborted epochs leave packs behind. This oracle therefore remembers every chunk that was ever referenced
+and rereads it at the end.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ class ChunkLedger:
         """Pack -> the first epoch that names it."""
 
     def named(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
-        """A manifest has become visible. All that it names must be there.
+        """Record a new manifest's chunks and check that their packs exist.
 
         Raises:
             Violation: I12, a pack is not there.
@@ -55,7 +56,7 @@ class ChunkLedger:
                     raise Violation("I12", f"epoch {epoch} names pack {pack}, which cannot be read: {error}") from error
 
     def name(self, epoch: int, refs: Iterable[ChunkRef]) -> tuple[list[str], list[str]]:
-        """Remember the chunks that an epoch names, and count packs that an older epoch names, too."""
+        """Record an epoch's chunks. Return its new packs and those that it shares with older epochs."""
         packs: dict[str, None] = {}
         for ref in refs:
             self._chunks.setdefault(ref.pack, {})[ref.digest] = ref.bytes
@@ -65,7 +66,7 @@ class ChunkLedger:
         return new, [pack for pack in packs if self._epochs[pack] < epoch]
 
     def demand_whole(self, store: ObjectStore) -> None:
-        """Read everything.
+        """Read and verify every recorded chunk.
 
         Raises:
             Violation: I12, a chunk is missing or damaged.
@@ -74,9 +75,11 @@ class ChunkLedger:
             try:
                 reader = PackReader.open(store, pack)
                 for name, size in chunks.items():
-                    found = len(reader.chunk(name))
-                    if found != size:
-                        raise Violation("I12", f"chunk {name} of pack {pack} has {found} bytes; epochs name {size}")
+                    actual_size = len(reader.chunk(name))
+                    if actual_size != size:
+                        raise Violation(
+                            "I12", f"chunk {name} of pack {pack} has {actual_size} bytes; epochs name {size}"
+                        )
             except StoreError as error:
                 raise Violation(
                     "I12", f"pack {pack}, named since epoch {self._epochs[pack]}, is not whole any more: {error}"

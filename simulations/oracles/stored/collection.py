@@ -1,6 +1,7 @@
-"""I15: the collector takes nothing that a kept epoch names, before or after its commit. L6: it takes the other epochs.
+"""Checks that garbage collection deletes nothing that a retained epoch needs (I15), but deletes retired ones (L6).
 
-The other judges see removed objects as they were written (`SimulatedStore.removed`). This one looks at what is really there.
+This includes deletions before the epoch's commit. Other oracles still see deleted objects through
+`SimulatedStore.removed`; this one reads the store's real content.
 """
 
 from __future__ import annotations
@@ -30,40 +31,40 @@ class CollectionOracle:
         self.retired: set[int] = set()
 
     def entry_applied(self, ledger: Ledger) -> None:
-        """A replica has applied a commit, or has retired epochs."""
+        """Update the retained epochs after a commit or retire entry."""
         for epoch, record in ledger.state.epochs.items():
             if record.retired:
                 self.retired.add(epoch)
                 self._named.pop(epoch, None)
             elif record.kept and epoch not in self._named and epoch not in self.retired:
                 named = self._named[epoch] = {}
-                for each in walk_epoch(self._cluster.store.meant, epoch):
-                    named.setdefault(each.key, set()).update([each.chunk.digest] if each.chunk else ())
+                for reference in walk_epoch(self._cluster.store.meant, epoch):
+                    named.setdefault(reference.key, set()).update([reference.chunk.digest] if reference.chunk else ())
                 for key in sorted(named.keys() & self._cluster.store.removed.keys()):
                     self.changed(key)
 
     def changed(self, key: str) -> None:
-        """The collector has deleted or repacked an object. Raises `Violation`."""
+        """Raise `Violation` if deleting or repacking this object removed data of a retained epoch."""
         store = self._cluster.store
         data = store.visible(key)
         for epoch, named in self._named.items():
             if key in named and key not in store.spoiled.meant:
-                there = PackReader.from_bytes(data) if data and named[key] else ()
-                if data is None or any(chunk not in there for chunk in named[key]):
+                chunks = PackReader.from_bytes(data) if data and named[key] else ()
+                if data is None or any(chunk not in chunks for chunk in named[key]):
                     raise Violation("I15", f"epoch {epoch} is kept, and the collector has taken its {key}")
 
     def judge_end(self) -> None:
-        """Kept epochs verify, and retired ones leave the store. Raises `Violation`."""
+        """Check that retained epochs verify and retired ones are eventually deleted. Raises `Violation`."""
         cluster = self._cluster
         for epoch in self._named:
             if not was_spoiled(cluster, epoch):
                 for finding in verify_epoch(cluster.store.now, epoch, cluster.keys, stop_at_first=True).findings:
                     raise Violation("I14", f"epoch {epoch} is kept, but {finding.kind} {finding.key}: {finding.detail}")
-        retired, end = set(self.retired), cluster.world.now + 120 * SECOND
+        retired, deadline = set(self.retired), cluster.world.now + 120 * SECOND
         # A damaged epoch holds the collector up for as long as it is kept.
         while not cluster.store.spoiled.of_epochs() and (
-            left := retired & set(map(epoch_of_key, cluster.store.keys()))
+            remaining := retired & set(map(epoch_of_key, cluster.store.keys()))
         ):
-            if cluster.world.now > end:
-                raise LivenessViolation("L6", f"epoch {min(left)} is retired, and stays in the store")
+            if cluster.world.now > deadline:
+                raise LivenessViolation("L6", f"epoch {min(remaining)} is retired, and stays in the store")
             cluster.world.run(cluster.world.now + SECOND // 4)

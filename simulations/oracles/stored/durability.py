@@ -1,10 +1,10 @@
-"""I12: when a manifest becomes visible, everything that it names is durable and undamaged.
+"""Checks that everything a manifest references is durable and intact when it becomes visible (invariant I12).
 
-Both judges look at what would be left if all processes crashed now and the power failed:
+Both checks read what would remain if all processes crashed and the power failed now:
 
-* `check_durable`, for every manifest: each object that it names is there, with the bytes that the other judges have read and checked.
-    * `check_verified`, for every fourth one: the product's own `protocol.offline.verify` must find nothing. The planted bugs prove that it
-      looks at everything.
+* `check_durable`, for every manifest: each object exists with the bytes that the other oracles verified.
+* `check_verified`, for every fourth: Cleancut's own `protocol.offline.verify` must report nothing. Mutants test that
+  this verification is complete.
 """
 
 from __future__ import annotations

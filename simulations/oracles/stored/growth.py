@@ -1,18 +1,16 @@
-"""L6 for states: an epoch adds to the store what has changed, not what there is.
+"""Checks that snapshots are incremental: an epoch's size depends on the changes, not on the state's size (L6).
 
-Each agent of a manifest is compared with the epoch on which its part builds, the newest that its participant knew before the cut::
+Each agent is compared with the epoch on which its snapshot builds. The bytes of newly referenced chunks must not exceed
+the bytes of chunks no longer referenced, plus the bytes that the agent wrote since, plus overhead.
 
-    bytes of chunks named now and not then  <=  bytes of chunks named then and not now  +  bytes written since  +  overhead
+An agent may thus store more than it changed only by replacing chunks. A keyed field, which is stored as a base plus
+overlays of changes, may replace chunks only:
 
-So an agent may write more than what has changed only if it replaces other chunks. A keyed field may replace chunks only
+* to merge its overlays once there are `OVERLAYS` of them, keeping the base; or
+* to rewrite the base once the changes since the last rewrite amount to half its entries.
 
-* to merge its overlays, when there are `OVERLAYS` of them (the base then stays); or
-    * to be written anew, when at least half as many entries as it had have changed since the last time.
-
-So over time an epoch writes what has changed, and the whole state once for each half of it that has changed. Agents count in their own state
-what they write and touch. Chunks, sizes and names come from the local snapshots.
-
-One exception: an agent that needs a damaged pack, or one that was read with wrong bytes, may be written anew.
+Agents count the bytes written and entries touched in their own state. Chunk names and sizes come from the local
+snapshots. As an exception, an agent whose pack was corrupted or misread may be rewritten in full.
 """
 
 from __future__ import annotations
@@ -77,15 +75,15 @@ class GrowthLedger:
         before = self._parts.get((cut.session, agent, cut.since))
         where, snapshot, fields = f"epoch {epoch}, {agent}", reader.agent_snapshot(agent), reader.state(agent).fields
         try:
-            part, what = judge_growth(where, before, snapshot, fields)
+            part, change = judge_growth(where, before, snapshot, fields)
         except Violation:
             damaged = cluster.store.spoiled.meant.keys() | cluster.store.spoiled.misread
             if before is None or damaged.isdisjoint(map(pack_key, before.packs)):
                 raise
-            part, what = judge_growth(where, None, snapshot, fields)
+            part, change = judge_growth(where, None, snapshot, fields)
         self._parts[cut.session, agent, epoch] = part
-        if what:
-            cluster.probes.hit(f"state.{what}")
+        if change:
+            cluster.probes.hit(f"state.{change}")
 
 
 def judge_growth(where: str, before: Part | None, agent: AgentSnapshot, fields: dict[str, Any]) -> tuple[Part, str]:
@@ -125,12 +123,13 @@ def judge_growth(where: str, before: Part | None, agent: AgentSnapshot, fields: 
     if before is None:
         return part, ""
     new = [size for name, size in chunks.items() if name not in before.chunks]
-    gone = sum(size for name, size in before.chunks.items() if name not in chunks)
+    replaced = sum(size for name, size in before.chunks.items() if name not in chunks)
     written = part.written - before.written
-    bound = gone + written + PER_FIELD * len(agent.fields) + PER_CHUNK * len(new)
+    bound = replaced + written + PER_FIELD * len(agent.fields) + PER_CHUNK * len(new)
     if sum(new) > bound:
         raise Violation(
-            "L6", f"{where}: {sum(new)} new bytes; {written} were written since the epoch before, and {gone} gave way"
+            "L6",
+            f"{where}: {sum(new)} new bytes; {written} were written since the epoch before, and {replaced} gave way",
         )
     kept = part._replace(base=before.base, base_keys=before.base_keys, base_touched=before.base_touched)
     if all(name in entries for name in before.entries):
@@ -147,5 +146,5 @@ def judge_growth(where: str, before: Part | None, agent: AgentSnapshot, fields: 
             "L6",
             f"{where}: its {before.base_keys} entries are written anew, and {touched} were touched since the last time",
         )
-    # Also if all that it began with is there: nobody has changed that, so its segments are the same.
+    # A rewrite may reproduce all base chunks, because unchanged segments have the same content.
     return part, "rewritten"

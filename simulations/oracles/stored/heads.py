@@ -1,7 +1,7 @@
-"""Which local snapshots a leader reads from a bucket when it checks a cut.
+"""Checks which local snapshots a leader reads from a remote store when it validates a cut.
 
-* I12: it has read one of each member's session, so it knows that they share a store. It reads that of a member that leaves.
-* L6: it reads none for an epoch in which nothing has changed.
+* I12: it reads at least one per session, which proves that they share a store, and always that of a departing member.
+* L6: it reads none for an epoch in which nothing changed.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class HeadsRead:
-    """The judge, for one process of a coordinator."""
+    """Tracks the snapshots that one coordinator process has read."""
 
     def __init__(self, probes: Probes) -> None:
         self._probes = probes
@@ -27,12 +27,12 @@ class HeadsRead:
         self._last: AssemblyRequest | None = None
 
     def is_at_rest(self, request: AssemblyRequest, committed: int) -> bool:
-        """Whether the cut that passed last has the same snapshots, and its epoch is the one before and committed."""
+        """Whether the preceding epoch was validated here, has committed, and has the same snapshots."""
         last = self._last
         return last is not None and last.epoch == committed == request.epoch - 1 and last.snapshots == request.snapshots
 
     def passed(self, request: AssemblyRequest, keys: Collection[str], *, at_rest: bool) -> None:
-        """A cut has passed, and these keys were read for it. Raises `Violation`."""
+        """Check the store keys that were read to validate a cut. Raises `Violation`."""
         self._last, names = request, dict(request.snapshots)
         for member in request.members:
             where = f"epoch {request.epoch}, the local snapshot of {member.id}"

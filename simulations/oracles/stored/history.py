@@ -1,11 +1,12 @@
-"""I55: the history has each committed turn once, and marks those that a rollback has undone.
+"""Checks that the stored history has each committed turn once and marks those undone by a rollback (I55).
 
-The oracle notes the turns and cuts of each *line*: the processes that go on from one log of turns, or else one process. It takes
-nothing from the product's records but agent, turn and incarnation.
+The oracle records the turns and cuts of each *lineage*: the processes that continue from one turn log, or a single
+process without one. It matches history records by agent, turn and incarnation only.
 
-An epoch waits for its records, but only for a time. In a healed world the store gets those that still wait, and if it refuses
-them for ever, an alert says so. Records of committed turns may be lost only if their process ended while the store did
-not take them, although their epoch had waited as long as it must.
+An epoch waits for its history records to be uploaded, but only up to a timeout. Once the faults end, the remaining
+records must reach the store, and an alert must fire if the store rejects them permanently. Records of committed turns
+may be lost only if their epoch waited for the full timeout and their process then exited while uploads were still
+failing.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ if TYPE_CHECKING:
     from simulations.cluster.participant import ParticipantLife
 
 _CAUGHT_UP_NS: Final = 120 * SECOND
-"""Several times what a put gets before it is made again."""
+"""Several times the timeout of one upload attempt."""
 _Turns = Counter[tuple[int, bytes, bool]]
 """Incarnation, turn, and whether it is undone."""
 
@@ -47,27 +48,27 @@ class _Happened:
     life: ParticipantLife
     agent: str
     turn: bytes
-    """Empty: the agent was forgotten."""
+    """The turn's id, or empty if the event is the agent's deletion."""
     logged: int = 1 << 62
-    """The record up to which a log must be replayed to have it."""
+    """Number of the log record up to which a replay must get to include the event."""
     lost: bool = False
-    """A crash has taken it from the log, so it never was."""
+    """A crash lost the event from the log, so it counts as never having happened."""
 
 
 @dataclass(slots=True)
 class _Puts:
-    """How one process fares with the store."""
+    """The state of one process's history uploads."""
 
     open: bool = False
     """A put of records is under way, or the last one has failed."""
     late_until: int = -1
-    """An epoch has waited in vain. Later ones need not wait until this instant, at which a put has succeeded."""
+    """After an epoch timed out waiting, later ones need not wait until this time, when an upload succeeded."""
     cuts: dict[int, tuple[int, int]] = field(default_factory=dict)
-    """Epoch -> the instant of its cut, and the earliest at which it may go on without its records."""
+    """Epoch -> (time of its cut, earliest time at which it may proceed without its records)."""
     without: set[int] = field(default_factory=set)
-    """The epochs that have rightly gone on without."""
+    """The epochs that legitimately proceeded without their records."""
     at_risk: dict[int, list[_Happened]] = field(default_factory=dict)
-    """For those since the last epoch that had all: what happened between that one and their cuts."""
+    """Such an epoch -> the events between the last fully uploaded epoch and its cut."""
 
 
 @dataclass
@@ -76,11 +77,11 @@ class _Line:
     """The newest epoch that had been started when it began."""
     happened: list[_Happened] = field(default_factory=list)
     cuts: dict[int, int] = field(default_factory=dict)
-    """Epoch -> how much had happened before it."""
+    """Epoch -> number of events before its cut."""
     cut_by: dict[int, ParticipantLife] = field(default_factory=dict)
     flushed: int = 0
     awaited: int = 0
-    """So much had happened before the newest cut whose epoch has waited for its records."""
+    """Number of events before the latest cut whose epoch waited for its records."""
 
 
 class TurnHistory:
@@ -94,7 +95,7 @@ class TurnHistory:
         self._replayed: dict[str, int] = {}
         """Participant -> the last record that all replays of its log have found, since its agents last started."""
         self._found: dict[ParticipantLife, int] = {}
-        """Process -> the last record that its own replay has found. It counts if a twin has started the agents since."""
+        """Process -> last record of its own replay. Used if a duplicate process has started the agents since."""
         self._raced: set[ParticipantLife] = set()
         """Processes whose replay counts only once they have written."""
         self._puts: dict[ParticipantLife, _Puts] = {}
@@ -106,7 +107,7 @@ class TurnHistory:
         """Incarnation -> its epoch."""
 
     def watch(self, life: ParticipantLife, driver: Driver) -> None:
-        """Learn of each commit in this process, and of each put of its records."""
+        """Intercept this process's turn commits and history uploads."""
         if driver.steps is not None:
             self._ends.watch(driver.steps)
         committed = driver.scheduler._committed  # noqa: SLF001 - observers are told only of turns that send
@@ -127,26 +128,28 @@ class TurnHistory:
         vars(driver.history)["_attempt"] = attempted
 
     def note(self, life: ParticipantLife, agent: str, turn: bytes) -> None:
-        """A turn has committed. Without one: the agent is forgotten."""
+        """Record a committed turn, or the agent's deletion if `turn` is empty."""
         if life in self._of:
             self._order.append(_Happened(life, agent, turn))
             self._of[life].happened.append(self._order[-1])
 
     def replayed(self, life: ParticipantLife, number: int, recovered: Recovered | None) -> None:
-        """A process has found its log up to this record. It may end early, and leave others under the next numbers."""
+        """Record how far a process replayed its log. Later record numbers may be reused if it exits early."""
         if self._cluster.fleet.has_lost_log(life.ghost):
-            return  # the process that has taken it may have begun already, and this one writes nothing more
+            # Its successor may already be running, and this process can write nothing more.
+            return
         if recovered is None:
-            return  # it goes on from no log, and another process may still begin one
+            # It has no log to continue, and another process may still create one.
+            return
         self._found[life] = number
-        # Records that came while it read may keep it from writing. Then it ends, and the next process finds them.
+        # Records appended during the replay may fence this process. It then exits and its successor finds them.
         if self._cluster.ghost.turns.is_raced(life.ghost):
             self._raced.add(life)
         else:
             self._log_ends(life)
 
     def claimed(self, life: ParticipantLife) -> None:
-        """A process has written a record of its own behind what it has found."""
+        """Record that a process took over its log by appending to it."""
         if life in self._raced:
             self._log_ends(life)
 
@@ -155,28 +158,28 @@ class TurnHistory:
         self._replayed[life.name] = min(number, self._replayed.get(life.name, number))
 
     def begins(self, life: ParticipantLife, *, resumed: bool) -> None:
-        """The agents of a process start. Nothing counts of one that goes on from a log that a later process has."""
+        """Attach a process to its lineage when its agents start, unless it has been superseded."""
         if life.ghost.superseded:
             return
         newest = max(self._cluster.oracles.history.started, default=0)
         line = self._lines.setdefault((life.ghost.incarnation, life.ghost.line), _Line(newest))
         replayed = self._replayed.pop(life.name, self._found.get(life, 0))
         if resumed:
-            for each in line.happened:
-                each.lost |= each.logged > replayed
-            self._of = {other: each for other, each in self._of.items() if each is not line}
+            for event in line.happened:
+                event.lost |= event.logged > replayed
+            self._of = {other: its_lineage for other, its_lineage in self._of.items() if its_lineage is not line}
             line.flushed = len(line.happened)
         self._of[life] = line
 
     def flushed(self, life: ParticipantLife, number: int) -> None:
-        """All so far is in the log, up to this record."""
+        """Record that the log up to record `number` covers all events so far."""
         if (line := self._of.get(life)) is not None:
-            for each in line.happened[line.flushed :]:
-                each.logged = number
+            for event in line.happened[line.flushed :]:
+                event.logged = number
             line.flushed = len(line.happened)
 
     def cut(self, life: ParticipantLife, epoch: int, deadline: int) -> None:
-        """A process has cut."""
+        """Record a cut and the turns that were waiting for a user at that time."""
         if (line := self._of.get(life)) is not None:
             line.cuts[epoch], line.cut_by[epoch] = len(line.happened), life
             self._puts[life].cuts[epoch] = life.now, life.now + min(UPLOAD_RETRY_NS, (deadline - life.now) // 2)
@@ -184,12 +187,13 @@ class TurnHistory:
             self._waited[life, epoch] = [
                 (host.id, host.mailbox[0][0].turn_id)
                 for host in hosts
-                if host.parked or (host.turn and any(each.answer is not None for each in host.questions.values()))
+                if host.parked
+                or (host.turn and any(question.answer is not None for question in host.questions.values()))
                 if host.history is not None and host.mailbox[0][0].origin
             ]
 
     def reported(self, life: ParticipantLife, epoch: int) -> None:
-        """A process calls its part of an epoch durable."""
+        """Record that a process reported its snapshot, with or without its history records uploaded."""
         line = self._of.get(life)
         if line is None or line.cut_by.get(epoch) is not life:
             return
@@ -202,104 +206,111 @@ class TurnHistory:
             puts.without.add(epoch)
             puts.at_risk[epoch] = line.happened[line.awaited : line.cuts[epoch]]
         else:
-            puts.at_risk = {later: each for later, each in puts.at_risk.items() if later > epoch}
+            puts.at_risk = {later: events for later, events in puts.at_risk.items() if later > epoch}
             line.awaited = max(line.awaited, line.cuts[epoch])
 
     def judge_end(self) -> None:
-        """Compare with what a reader finds. Raises `Violation`."""
+        """Compare the recorded turns with the stored history. Raises `Violation`."""
         cluster, epochs = self._cluster, self._cluster.oracles.history
         if cluster.options.history_refused:
             self._demand_told()
             return
         self._demand_caught_up()
-        ended_with = {
-            id(each)
+        lost_on_exit = {
+            id(event)
             for life, puts in self._puts.items()
             for epoch, happened in puts.at_risk.items()
             if not life.alive and puts.open and self._is_committed(epoch)
-            for each in happened
+            for event in happened
         }
+        # Follow the rollbacks backwards to find the epoch up to which each incarnation's work survives.
         until, incarnation = {epochs.incarnation: 1 << 62}, epochs.incarnation
         while self.began_from.get(incarnation) in epochs.started:
             epoch = self.began_from[incarnation]
             incarnation = epochs.started[epoch].incarnation
             until[incarnation] = epoch
-        # What is known of each: its incarnation, whether it stands, and whether the store must have it.
+        # Per event: its incarnation, whether it survives all rollbacks, and whether the store must have it.
         known: dict[int, tuple[int, bool, bool]] = {}
         last_stored = {life: at for at, life in self._stored()}
         for (incarnation, _), line in self._lines.items():
             reach = until.get(incarnation, 0)
-            # A line that is older than the epoch and not in it had left by then, and the rollback undoes nothing of it.
-            stands = line.cuts.get(reach, len(line.happened) if line.after < reach else 0)
+            # A lineage that predates the epoch but is not in it had already left, so none of its work is undone.
+            survives = line.cuts.get(reach, len(line.happened) if line.after < reach else 0)
             stored = max((count for epoch, count in line.cuts.items() if self._is_committed(epoch)), default=0)
-            for at, each in enumerate(line.happened):
+            for index, event in enumerate(line.happened):
                 # A process that has lived through a rollback stores what it did before with its next epoch.
-                due = at < stored or last_stored.get(each.life, 0) > incarnation
-                due &= id(each) not in ended_with
-                known[id(each)] = incarnation, at < stands or incarnation == epochs.incarnation, due
-        must: dict[str, _Turns] = {}
-        may: dict[str, _Turns] = {}
-        for each in (each for each in self._order if not each.lost):
-            incarnation, stands, due = known[id(each)]
-            if each.turn:
-                may.setdefault(each.agent, Counter())[incarnation, each.turn, not stands] += 1
-                must.setdefault(each.agent, Counter())[incarnation, each.turn, not stands] += due
+                due = index < stored or last_stored.get(event.life, 0) > incarnation
+                due &= id(event) not in lost_on_exit
+                known[id(event)] = incarnation, index < survives or incarnation == epochs.incarnation, due
+        required: dict[str, _Turns] = {}
+        allowed: dict[str, _Turns] = {}
+        for event in (event for event in self._order if not event.lost):
+            incarnation, survives, due = known[id(event)]
+            if event.turn:
+                allowed.setdefault(event.agent, Counter())[incarnation, event.turn, not survives] += 1
+                required.setdefault(event.agent, Counter())[incarnation, event.turn, not survives] += due
             else:
-                # It may have been purged before a rollback undid that.
-                must[each.agent] = Counter()
-                if stands and due:
-                    may[each.agent] = Counter({key: 1 for key in may.get(each.agent, ()) if key[0] > incarnation})
+                # A deleted agent's history may have been purged before a rollback undid the deletion.
+                required[event.agent] = Counter()
+                if survives and due:
+                    allowed[event.agent] = Counter(
+                        {key: 1 for key in allowed.get(event.agent, ()) if key[0] > incarnation}
+                    )
         # Each agent costs a pass over all segments, so a large world is judged by a sample.
-        for agent in sorted(may)[:: 1 + len(may) // 16]:
-            self._compare(agent, must[agent], may[agent])
+        for agent in sorted(allowed)[:: 1 + len(allowed) // 16]:
+            self._compare(agent, required[agent], allowed[agent])
         if not any(key.startswith(HISTORY_PREFIX) for key in cluster.store.spoiled.meant):
             self._judge_contents()
 
     def _judge_contents(self) -> None:
-        """What the records say of steps and of tasks."""
+        """Check the step outcomes and task states in the records."""
         store, leader = self._cluster.store.now, self._cluster.log.leader
         links = {} if leader is None else leader.ledger.lineage.ancestry.links()
-        segments = [Segment(store, each) for each in segments_in(list_sizes(store, HISTORY_PREFIX))]
-        records = [turn for each in segments for block in range(len(each.spans)) for turn in each.turns(block)]
-        line = Line([links, *(each.links for each in segments)])
+        segments = [Segment(store, name) for name in segments_in(list_sizes(store, HISTORY_PREFIX))]
+        records = [turn for segment in segments for block in range(len(segment.spans)) for turn in segment.turns(block)]
+        line = Line([links, *(segment.links for segment in segments)])
         self._ends.judge(records, line)
-        hidden = hidden_by((each for each in records if each.outcome == FORGOTTEN), line)
-        check_task_list(store, links, [each for each in records if not (line.undone(each) or is_hidden(each, hidden))])
-        noted = {each.message.turn_id for each in records if each.outcome == WAITING}
-        forgotten = {each.agent for each in self._order if not each.turn}
+        hidden = hidden_by((record for record in records if record.outcome == FORGOTTEN), line)
+        check_task_list(
+            store, links, [record for record in records if not (line.undone(record) or is_hidden(record, hidden))]
+        )
+        noted = {record.message.turn_id for record in records if record.outcome == WAITING}
+        forgotten = {event.agent for event in self._order if not event.turn}
         for (life, epoch), waited in self._waited.items():
             for agent, turn in waited if self._is_committed(epoch) and epoch not in self._puts[life].without else ():
                 if turn not in noted and agent not in forgotten:
                     raise Violation("I55", f"{agent} waited for a person at epoch {epoch}, and no list of tasks had it")
 
-    def _compare(self, agent: str, must: _Turns, may: _Turns) -> None:
+    def _compare(self, agent: str, required: _Turns, allowed: _Turns) -> None:
         store = self._cluster.store
-        found, noticed = self._read(store.now, agent)
-        written = found
+        readable, noticed = self._read(store.now, agent)
+        written = readable
         if spoiled := {key: data for key, data in store.spoiled.meant.items() if key.startswith(HISTORY_PREFIX)}:
-            # Damage excuses only the records that were in the damaged segments, and a reader must say that it has met some.
-            # It cannot know of a segment that is gone.
+            # Corruption excuses only the records in the corrupt segments, and only if the reader reports it. A reader
+            # cannot detect a segment that is missing entirely.
             if noticed:
                 written, _ = self._read(StoreView(store.visible, store.keys, spoiled), agent)
             elif gone := {key: data for key, data in spoiled.items() if store.visible(key) is None}:
                 written, _ = self._read(StoreView(store.visible, store.keys, gone), agent)
-        for wrong, how in ((found - may, "has too often"), (must - written, "lacks")):
+        for wrong, how in ((readable - allowed, "has too often"), (required - written, "lacks")):
             for incarnation, turn, undone in wrong:
                 what = f"{'undone' if undone else 'standing'} turn {turn.hex()} of incarnation {incarnation}"
                 raise Violation("I55", f"the history of {agent} {how} the {what}")
-        if any(undone for _, _, undone in found):
+        if any(undone for _, _, undone in readable):
             self._cluster.probes.hit("history.undone_turn")
 
     def _read(self, store: ObjectStore, agent: str) -> tuple[_Turns, bool]:
         """An agent's committed turns as a reader finds them, and whether it has met damage."""
         leader = self._cluster.log.leader
         reader = HistoryReader(store, list_sizes, {} if leader is None else leader.ledger.lineage.ancestry.links())
-        records = [each for each in reader.of_agent(agent, before=0, limit=1 << 30)[0] if each.outcome == COMMITTED]
-        found = Counter((each.incarnation, each.message.turn_id, reader.line.undone(each)) for each in records)
-        return found, bool(reader.damaged)
+        records = [
+            record for record in reader.of_agent(agent, before=0, limit=1 << 30)[0] if record.outcome == COMMITTED
+        ]
+        turns = Counter((record.incarnation, record.message.turn_id, reader.line.undone(record)) for record in records)
+        return turns, bool(reader.damaged)
 
     def _demand_caught_up(self) -> None:
-        """A store that works gets the records that epochs have left behind."""
+        """Require overdue records to be uploaded once the store works again."""
         world, late = self._cluster.world, {life: puts for life, puts in self._puts.items() if puts.at_risk}
 
         def behind() -> list[str]:
@@ -309,12 +320,12 @@ class TurnHistory:
             raise LivenessViolation("I55", f"the store works, and the records of {behind()} do not get there")
 
     def _demand_told(self) -> None:
-        """The store has no record. Each process with a turn in a committed epoch has an alert, once it knows of the commit."""
+        """With a store that rejects all records, require an alert from each process that knows of a committed turn."""
         for life, line in self._of.items():
             kept = life.ghost.kept
             if not life.alive or life.driver is None or line.cut_by.get(kept) is not life:
                 continue
-            owes = any(each.life is life for each in line.happened[: line.cuts[kept]])
+            owes = any(event.life is life for event in line.happened[: line.cuts[kept]])
             if owes and INCOMPLETE_HISTORY not in life.driver.alerts.collect().totals:
                 raise Violation("I55", f"the store lacks the records of {life.name}, and no alert says so")
 
@@ -322,7 +333,7 @@ class TurnHistory:
         return self._cluster.oracles.history.states.get(epoch) == "committed"
 
     def _stored(self) -> list[tuple[int, ParticipantLife]]:
-        """Each process whose records a committed epoch has brought into the store, with the incarnation, the oldest first."""
+        """Return (incarnation, process) for each process whose records a committed epoch uploaded, oldest first."""
         return sorted(
             (
                 (incarnation, life)
@@ -330,5 +341,5 @@ class TurnHistory:
                 for epoch, life in line.cut_by.items()
                 if self._is_committed(epoch) and (life.alive or epoch not in self._puts[life].without)
             ),
-            key=lambda each: each[0],
+            key=lambda pair: pair[0],
         )

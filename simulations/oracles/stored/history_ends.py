@@ -1,7 +1,7 @@
-"""I55: the history says truly how each step ended, and how often its function ran.
+"""Checks that the history reports each step's real outcome and number of executions (invariant I55).
 
-The oracle counts the calls of each function and resolver itself, by token. It knows a step in a record by its name, its
-arguments and the time of its end.
+The oracle counts the calls of each step function and resolver by step id (`token`). It matches a step in a history
+record by name, arguments and end time.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True)
 class _Truth:
-    """Of one token."""
+    """What really happened to one step."""
 
     calls: list[tuple[int, bytes]] = field(default_factory=list)
     """The incarnation and the turn of each call of the function."""
@@ -38,7 +38,7 @@ class _Truth:
     resolver_answered: bool = False
     settled: bool = False
     before_end: dict[float, int] = field(default_factory=dict)
-    """So many calls had been made when a turn first got the end of this time. Each effect ledger may have an end of its own."""
+    """End time -> calls made before a turn first received that outcome. Effect ledgers may differ in the outcome."""
 
 
 class StepEnds:
@@ -49,10 +49,10 @@ class StepEnds:
         self._truths: defaultdict[str, _Truth] = defaultdict(_Truth)
         self._tokens: defaultdict[tuple[str, str, int, str, float], set[str]] = defaultdict(set)
         self._doubtful: defaultdict[tuple[bytes, str, int], set[bool]] = defaultdict(set)
-        """For each way in which a function has ended at a place: whether it leaves open what has happened."""
+        """(turn, step name, ordinal) -> whether each execution left the step in doubt."""
 
     def watch(self, steps: StepRunner) -> None:
-        """Learn of each call in this process, and of each end that a turn gets from the effect ledger."""
+        """Intercept this process's step calls and the outcomes that turns receive from the effect ledger."""
         own, outcome = steps._caller._own, steps.dispatcher._outcome  # noqa: SLF001 - no observer is told of these
 
         def counted(function: Callable[..., Any], call: StepCall, context: Context, token: str) -> Callable[..., Any]:
@@ -68,13 +68,13 @@ class StepEnds:
 
             return awaited if is_async(real) else plain
 
-        def ended(way: Any, end: FinishedStep) -> object:  # noqa: ANN401 - the dispatcher's own
-            if way.claimed is not None:
-                truth, call, at = self._truths[way.token], way.call, end.ended / 1_000_000
-                truth.settled |= way.claimed.entry.settled
+        def ended(dispatch: Any, end: FinishedStep) -> object:  # noqa: ANN401 - the dispatcher's own
+            if dispatch.claimed is not None:
+                truth, call, at = self._truths[dispatch.token], dispatch.call, end.ended / 1_000_000
+                truth.settled |= dispatch.claimed.entry.settled
                 truth.before_end.setdefault(at, len(truth.calls))
-                self._tokens[way.host.id, call.name, call.ordinal, end.shown, at].add(way.token)
-            return outcome(way, end)
+                self._tokens[dispatch.host.id, call.name, call.ordinal, end.shown, at].add(dispatch.token)
+            return outcome(dispatch, end)
 
         vars(steps._caller)["_own"], vars(steps.dispatcher)["_outcome"] = counted, ended  # noqa: SLF001 - as above
 
@@ -99,19 +99,19 @@ class StepEnds:
 
     def judge(self, records: list[Turn], line: Line) -> None:
         """Compare these records with what has happened. Raises `Violation`."""
-        for turn in (each for each in records if each.steps):
-            for step in (each for each in shown_turn(turn, line).steps if each.kind == "step"):
-                if wrong := self._wrong(turn, step):
+        for turn in (record for record in records if record.steps):
+            for step in (entry for entry in shown_turn(turn, line).steps if entry.kind == "step"):
+                if problem := self._wrong(turn, step):
                     where = (
                         f"turn {turn.message.turn_id.hex()} of {turn.message.target}, incarnation {turn.incarnation}"
                     )
                     raise Violation(
-                        "I55", f"the history calls step {step.name} of {where} {step.summary!r}, but {wrong}"
+                        "I55", f"the history calls step {step.name} of {where} {step.summary!r}, but {problem}"
                     )
 
     def _wrong(self, turn: Turn, step: Step) -> str:
-        here = turn.incarnation, turn.message.turn_id
-        if step.how == "ran" and self._doubtful.get((here[1], step.name, step.ordinal)) == {True}:
+        turn_key = turn.incarnation, turn.message.turn_id
+        if step.how == "ran" and self._doubtful.get((turn_key[1], step.name, step.ordinal)) == {True}:
             return "it may have happened"
         tokens = self._tokens.get(
             (turn.message.target, step.name, step.ordinal, step.arguments, step.ended_ms or 0), ()
@@ -130,7 +130,7 @@ class StepEnds:
         }
         if not reasons.get(step.how or ""):
             return f"that is not how it came about: {truth}"
-        own = sum(turn_id == here[1] for _, turn_id in truth.calls[: truth.before_end[step.ended_ms or 0]])
-        if step.runs > len(truth.calls) or (step.runs_exact and step.runs < own):
+        own_calls = sum(turn_id == turn_key[1] for _, turn_id in truth.calls[: truth.before_end[step.ended_ms or 0]])
+        if step.runs > len(truth.calls) or (step.runs_exact and step.runs < own_calls):
             return f"its function was called {len(truth.calls)} times: {truth}"
         return ""

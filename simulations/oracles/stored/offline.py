@@ -1,6 +1,7 @@
-"""I57: what an operator's tools make of a store is what the ghost log saw at the cuts.
+"""Checks the offline tools (copy, export, diff and others) against the state recorded at each cut (I57).
 
-At the end of a run a few epochs are copied out of the store. Each tool then works on that copy, so the world does not change.
+At the end of a run, a few epochs are copied out of the store. The tools work on that copy, so they do not affect the
+simulated cluster.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ if TYPE_CHECKING:
 TOOLS: Final = ("copy", "export", "rows", "pages", "diff", "follow", "times", "usage", "repair", "recover", "encrypt")
 """Methods of `_Tools`, in the order in which they run."""
 _OLDER: Final = 2
-"""Epochs that are drawn beside the newest one."""
+"""Number of randomly chosen epochs to check in addition to the newest."""
 _ORPHAN: Final = b"what an aborted epoch has left"
 
 
@@ -88,13 +89,13 @@ class _Agent(NamedTuple):
     """Ids of the messages."""
 
 
-def _same(what: str, found: object, wanted: object) -> None:
-    if found != wanted:
-        raise _Wrong(f"{what}: {found!r:.300} in place of {wanted!r:.300}")
+def _same(label: str, actual: object, expected: object) -> None:
+    if actual != expected:
+        raise _Wrong(f"{label}: {actual!r:.300} in place of {expected!r:.300}")
 
 
 def _quiet(_done: int, _all: int) -> None:
-    """Nobody looks at the progress."""
+    """Ignore a progress report."""
 
 
 def _sizes(store: ObjectStore) -> dict[str, int]:
@@ -122,8 +123,8 @@ class _Tools:
         }
         for epoch, seen in self._seen.items():
             # A forgotten agent stays in epochs, without a state, for as long as its outputs wait.
-            whole = EpochReader.open(cluster.store.meant, epoch)
-            for record in map(whole.agent_snapshot, whole.agents()):
+            reader = EpochReader.open(cluster.store.meant, epoch)
+            for record in map(reader.agent_snapshot, reader.agents()):
                 if record.outputs_count and not record.fields:
                     seen.setdefault(record.id, _Agent(b"", []))
         self._store = OpenMemory(cluster.name)
@@ -141,7 +142,7 @@ class _Tools:
         _same(f"agents of epoch {epoch}", list(reader.agents()), sorted(self._seen[epoch]))
         for agent in self._seen[epoch]:
             self._is_as_seen(
-                epoch, agent, reader.state(agent).fields, [each.id.hex() for each in reader.mailbox(agent)]
+                epoch, agent, reader.state(agent).fields, [message.id.hex() for message in reader.mailbox(agent)]
             )
 
     def _changed(self, old: int, new: int) -> set[str]:
@@ -156,37 +157,37 @@ class _Tools:
         return Copier(source, self._store, self._keys, repair=repair).run(listing, _quiet)
 
     def copy(self) -> None:
-        """The copy has each epoch, and a second one writes nothing."""
+        """Check that a copy has every epoch and that repeating it writes nothing."""
         _same("copied", self._copy(repair=False).epochs, self.epochs)
         for epoch in self.epochs:
             self._holds(EpochReader.open(self._store, epoch), epoch)
         _same("objects that are copied again", self._copy(repair=False).objects, 0)
 
     def export(self) -> None:
-        """An archive has its epoch, and is refused with any bit changed."""
+        """Check that an archive holds its epoch and is rejected after a bit flip."""
         epoch, file = self._random.pick(self.epochs), MemoryFile()
         key = Ed25519PublicKey.from_public_bytes(self._keys.public_key())
         write_archive(self._store, epoch, self._keys, file)
         archive = Archive(file, "archive")
         archive.verify(key)
         self._holds(EpochReader.open(archive, archive.epoch), epoch)
-        at = self._random.below(file.tell())
-        file.getbuffer()[at] ^= 1 << self._random.below(8)
+        offset = self._random.below(file.tell())
+        file.getbuffer()[offset] ^= 1 << self._random.below(8)
         try:
             Archive(file, "archive").verify(key)
         except ObjectCorrupt:
             return
-        raise _Wrong(f"byte {at} of the archive of epoch {epoch} is changed, and it passes")
+        raise _Wrong(f"byte {offset} of the archive of epoch {epoch} is changed, and it passes")
 
     def rows(self) -> None:
-        """The rows of an epoch add up to its agents."""
+        """Check that an epoch's agents can be rebuilt from its exported rows."""
         epoch = self._random.pick(self.epochs)
         reader = EpochReader.open(self._store, epoch)
         fields: dict[str, dict[str, Any]] = {}
         mailboxes: dict[str, list[str]] = {}
         for row in rows_of(reader):
             if row.kind == "agent":  # a keyed field without entries has no row
-                keyed = [each.name for each in reader.agent_snapshot(row.agent).fields if each.shape == "keyed"]
+                keyed = [field.name for field in reader.agent_snapshot(row.agent).fields if field.shape == "keyed"]
                 fields[row.agent], mailboxes[row.agent] = {name: {} for name in keyed}, []
             elif row.kind == "mailbox":
                 mailboxes[row.agent].append(row.value["id"])
@@ -195,14 +196,14 @@ class _Tools:
             elif row.field is not None:
                 fields[row.agent][row.field][hashable(row.key)] = row.value
         _same(f"agents of epoch {epoch}", list(fields), sorted(self._seen[epoch]))
-        for agent, found in fields.items():
-            self._is_as_seen(epoch, agent, found, mailboxes[agent])
+        for agent, state in fields.items():
+            self._is_as_seen(epoch, agent, state, mailboxes[agent])
 
     def pages(self) -> None:
-        """The pages of the largest agent add up to it."""
+        """Check that the largest agent can be rebuilt from its pages."""
         epoch = self._random.pick(self.epochs)
         seen, outline = self._seen[epoch], read_outline(self._store, epoch)
-        for agent in sorted(seen, key=lambda each: (len(seen[each].state), each))[-1:]:
+        for agent in sorted(seen, key=lambda name: (len(seen[name].state), name))[-1:]:
             whole = PageReader(self._store, outline, Page()).state_page(agent)
             limit = 1 + max([*whole["counts"].values(), whole["mailbox_count"]]) // 3
             fields: dict[str, Any] = {}
@@ -210,7 +211,7 @@ class _Tools:
             for offset in range(0, 3 * limit, limit):
                 reader = PageReader(self._store, outline, Page(offset=offset, limit=limit))
                 page = reader.state_page(agent)
-                mailbox += [each["id"] for each in page["mailbox"]]
+                mailbox += [message["id"] for message in page["mailbox"]]
                 for name, part in reader.state(agent).fields.items():
                     if offset and isinstance(part, dict | list):
                         part = fields[name] | part if isinstance(part, dict) else fields[name] + part  # noqa: PLW2901
@@ -220,23 +221,31 @@ class _Tools:
             self._is_as_seen(epoch, agent, fields, mailbox)
 
     def diff(self) -> None:
-        """A diff names the agents that have come or gone, and exactly those fields of the others that differ."""
+        """Check that a diff lists exactly the added and removed agents and the changed fields."""
         old, new = self.epochs[0], self.epochs[-1]
         before, after = self._seen[old], self._seen[new]
         readers = EpochReader.open(self._store, old), EpochReader.open(self._store, new)
         changes = list(changes_between(*readers))
-        come = {each.agent for each in changes if each.kind == "agent" and not each.path}
-        _same("agents that have come or gone", sorted(come), sorted(before.keys() ^ after.keys()))
+        added_or_removed = {change.agent for change in changes if change.kind == "agent" and not change.path}
+        _same("agents that have come or gone", sorted(added_or_removed), sorted(before.keys() ^ after.keys()))
         # `copy` has shown that these readers give the states of the ghost log.
         differ = []
         for agent in sorted(before.keys() & after.keys()):
-            had, has = (reader.state(agent).fields for reader in readers)
-            differ += [(agent, name) for name in sorted({*had, *has}) if had.get(name, {}) != has.get(name, {})]
-        named = {(each.agent, each.path[0]) for each in changes if each.kind == "state" and each.agent not in come}
+            old_fields, new_fields = (reader.state(agent).fields for reader in readers)
+            differ += [
+                (agent, name)
+                for name in sorted({*old_fields, *new_fields})
+                if old_fields.get(name, {}) != new_fields.get(name, {})
+            ]
+        named = {
+            (change.agent, change.path[0])
+            for change in changes
+            if change.kind == "state" and change.agent not in added_or_removed
+        }
         _same("fields that differ", sorted(named), differ)
 
     def follow(self) -> None:
-        """A follower has each epoch, in any order, and tells of each agent that has changed."""
+        """Check that a follower reads epochs in any order and reports every changed agent."""
         follower, last = Follower(self._store), 0
         for epoch in shuffled(self._random, self.epochs):
             reader = follower.read(read_outline(self._store, epoch))
@@ -247,11 +256,11 @@ class _Tools:
             last = epoch
 
     def times(self) -> None:
-        """The time at which an epoch began names that epoch, unless somebody has set a clock."""
+        """Check that looking up an epoch's start time finds that epoch, unless a clock has jumped."""
         if any(name.startswith("clock.") for name in self._cluster.probes.hits):
             return
         for epoch in self.epochs:
-            # Its entry has been on its way for longer than this, and the next one is proposed after it has arrived.
+            # Replicating the start entry took longer than 10 us, and the next one is proposed only after it.
             wall = self._cluster.wall_at_start + self._history.started_at[epoch] - 10 * US
             when = datetime.fromtimestamp(wall / 1e9, UTC)
             text = f"{when:%Y-%m-%d %H:%M:%S.%f}Z"
@@ -268,13 +277,13 @@ class _Tools:
         for epoch in self.epochs:
             # An epoch keeps the whole last snapshot of a member that has left, also for agents that have moved on since.
             left = {row.participant for row in EpochReader.open(self._store, epoch).manifest.members if row.left}
-            agents |= {each.agent for each in walk_epoch(self._store, epoch) if each.participant in left}
+            agents |= {reference.agent for reference in walk_epoch(self._store, epoch) if reference.participant in left}
         _same("agents that no epoch has", sorted({share.name for share in usage.agents} - agents), [])
 
     def _damage(self) -> list[int]:
         """Change a bit in a local snapshot of the newest epoch; returns the epochs that do not need it."""
-        named = {epoch: [each.key for each in walk_epoch(self._store, epoch)] for epoch in self.epochs}
-        key = self._random.pick([each for each in named[self.epochs[-1]] if each.startswith(SNAPSHOTS_PREFIX)])
+        named = {epoch: [reference.key for reference in walk_epoch(self._store, epoch)] for epoch in self.epochs}
+        key = self._random.pick([name for name in named[self.epochs[-1]] if name.startswith(SNAPSHOTS_PREFIX)])
         data = bytearray(self._store.find(key) or b"")
         data[self._random.below(len(data))] ^= 1
         self._store.replace(key, bytes(data))
@@ -287,14 +296,14 @@ class _Tools:
         ).whole
 
     def repair(self) -> None:
-        """A check finds the epochs that a damaged object spoils, and a copy with ``repair`` heals them."""
-        whole = self._damage()
-        _same("whole after the damage", self._whole(), whole)
+        """Check that verification finds the epochs affected by corruption, and that a copy with `repair` fixes them."""
+        intact = self._damage()
+        _same("whole after the damage", self._whole(), intact)
         self._copy(repair=True)
         _same("whole after the repair", self._whole(), self.epochs)
 
     def recover(self) -> None:
-        """A ledger that is made anew goes on from the newest whole epoch, and gives out no number again (P12)."""
+        """Check that a rebuilt ledger continues from the newest intact epoch and reuses no number (P12)."""
         cluster = self._cluster
         ledger = Ledger(cluster.name)
         traces = read_traces(self._store, self._keys, None)
@@ -306,12 +315,14 @@ class _Tools:
         self._recover_from(self._damage(), [ledger] if self._random.chance(1, 2) else [])
         self._copy(repair=True)
 
-    def _recover_from(self, whole: list[int], own: list[Ledger]) -> None:
+    def _recover_from(self, intact: list[int], surviving_ledgers: list[Ledger]) -> None:
         cluster, history = self._cluster, self._history
         # Only a ledger knows what an operator has given up.
-        wanted = max((epoch for epoch in whole if not (own and epoch in history.given_up)), default=0)
+        wanted = max((epoch for epoch in intact if not (surviving_ledgers and epoch in history.given_up)), default=0)
         try:
-            state = make_anew(self._store, self._keys, cluster.name, own, _quiet, at=cluster.wall("")).ledger.state
+            state = make_anew(
+                self._store, self._keys, cluster.name, surviving_ledgers, _quiet, at=cluster.wall("")
+            ).ledger.state
         except (ObjectCorrupt, ObjectMissing):
             if wanted:
                 raise
@@ -325,12 +336,12 @@ class _Tools:
         }
         given = numbers_of(state)._replace(incarnation=state.next_incarnation - 1)
         _same("numbers that come again", [name for name in used if getattr(given, name) <= used[name]], [])
-        if not own:
+        if not surviving_ledgers:
             hosts = {member.id: tuple(sorted(member.agents)) for member in state.topology.members}
             _same("members", hosts, history.started[wanted].agents)
 
     def encrypt(self) -> None:
-        """Epochs can be read at each step of an encryption and a rotation. Afterwards no plain byte is left, and the old key can go."""
+        """Check that epochs stay readable during encryption and key rotation, which leave no plaintext or old key."""
         store, epoch, keyring = self._store, self._random.pick(self.epochs), Keyring()
         plain = {key: store.find(key) or b"" for key in store.list("") if key.startswith(PREFIXES)}
         stop_at = 1 + self._random.below(len(plain))

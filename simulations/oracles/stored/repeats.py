@@ -1,7 +1,9 @@
-"""Local snapshots that are reported again. The judges of cuts see that they hold the right state and messages.
+"""Checks local snapshots that an idle participant reuses in later epochs.
 
-* I39: an epoch says when each timer is due, however old the snapshot is.
+* I39: an epoch gives each timer's correct due time, however old the reused snapshot is.
 * L6: a participant at which nothing has happened writes nothing.
+
+The oracles in `simulations.oracles.cuts` check the snapshots' state and messages.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ OFF_NS_MAX: Final = 500 * MS
 
 
 class Repeats:
-    """The judge, for one run."""
+    """Compares each participant's local snapshot with its previous one."""
 
     def __init__(self, cluster: SimulatedCluster) -> None:
         self._cluster = cluster
@@ -46,29 +48,29 @@ class Repeats:
             if snapshot.epoch < epoch:
                 cluster.probes.hit("snapshot.repeated")
             elif self._nothing_happened(snapshot, cut):
-                raise Violation("L6", f"epoch {epoch}: nothing has happened at {row.participant}, and it writes anew")
+                raise Violation("L6", f"epoch {epoch}: {row.participant} was idle but wrote a new snapshot")
             self._last[row.participant] = epoch, snapshot, cut
 
     def _nothing_happened(self, snapshot: LocalSnapshot, cut: GhostCut) -> bool:
-        epoch, old, then = self._last.get(snapshot.participant, (-1, snapshot, cut))
+        epoch, old, old_cut = self._last.get(snapshot.participant, (-1, snapshot, cut))
         states = self._cluster.oracles.history.states
-        # A participant may write anew after an epoch that failed, after damage, when clocks differ, and when it leaves.
+        # A new snapshot is allowed after an aborted epoch or corruption, when clocks differ, and at shutdown.
         failed = any(states.get(number) == "aborted" for number in range(epoch - CONCURRENT_EPOCHS_MAX, epoch))
         failed = failed or self._cluster.store.spoiled.of_epochs() or bool(self._cluster.store.spoiled.misread)
         if failed or snapshot.format != LAYERED or any(cut.timers.values()) or snapshot.started_at:
             return False
         return (
             cut.since == epoch == snapshot.epoch - 1
-            and (then.since == epoch - 1 and not self._cluster.options.deploys)
-            and (cut.sent, cut.received) == (then.sent, then.received)
+            and (old_cut.since == epoch - 1 and not self._cluster.options.deploys)
+            and (cut.sent, cut.received) == (old_cut.sent, old_cut.received)
             and not any(channel.messages for channel in (*old.incoming, *snapshot.incoming))
-            and [each.ended for each in old.outgoing] == [each.ended for each in snapshot.outgoing]
+            and [channel.ended for channel in old.outgoing] == [channel.ended for channel in snapshot.outgoing]
             and msgspec.structs.replace(snapshot, epoch=old.epoch, incoming=old.incoming, outgoing=old.outgoing) == old
         )
 
 
 def _check_timers(reader: Judgement, cut: GhostCut) -> None:
     for agent, timers in cut.timers.items():
-        for (left, _), due in zip(reader.timers(agent) if timers else (), sorted(timers.values()), strict=True):
-            if abs(off := left - max(0, due - cut.at)) > OFF_NS_MAX:
+        for (remaining, _), due in zip(reader.timers(agent) if timers else (), sorted(timers.values()), strict=True):
+            if abs(off := remaining - max(0, due - cut.at)) > OFF_NS_MAX:
                 raise Violation("I39", f"epoch {reader.manifest.epoch}, {agent}: a timer is off by {off // MS} ms")

@@ -1,11 +1,12 @@
-"""I16: damaged objects are noticed before they are used.
+"""Checks that corrupt objects are detected before use (I16) and intact ones are not reported as corrupt (I14).
 
-This is judged at three times. When the leader reads the parts of an epoch, it must not seal a cut of which it was given wrong bytes
-(`simulations.cluster.coordinator` asks this judge). While a listing is old, an epoch must not count as damaged because the listing does not name
-it. At the end, verification must name each damaged object of a committed epoch. To read such an epoch must give the right values or an error.
-All other epochs must be undamaged (I14).
+* The leader must not seal a cut for which it read wrong bytes.
+* A stale store listing must not make an epoch appear corrupt.
+* At the end, verification must report each corrupt object of a committed epoch, and reading that epoch must return
+  correct values or raise. All other epochs must verify.
+* L11: if a corrupt object holds state that is still in memory, a later epoch rewrites it.
 
-L11: if a damaged object holds state that is still in memory, a later epoch writes that state anew.
+The simulated store offers two views: its current content, and the bytes as they were originally written.
 """
 
 from __future__ import annotations
@@ -30,12 +31,12 @@ if TYPE_CHECKING:
     from simulations.cluster.cluster import SimulatedCluster
 
 LOOKED_AT: int = 12
-"""Epochs of each kind that are looked at: the newest ones."""
+"""How many of the newest corrupt epochs, and of the newest intact ones, are checked."""
 
 _SCRUB_BOUND_NS: Final = 60 * SECOND
-"""For the quick scrub of a simulated world to come to each object."""
+"""Base time allowed for the background scrub to reach every object."""
 _EACH_NS: Final = SECOND // 2
-"""And so much more for each one: at rest a round reads 16 packs, and the next comes after 3 s and a heartbeat."""
+"""Extra time per object. When idle, the scrub reads 16 packs every 3 s plus a heartbeat."""
 
 
 def check_noticed(cluster: SimulatedCluster, epoch: int, rotten: list[str]) -> None:
@@ -54,22 +55,22 @@ def check_listing(cluster: SimulatedCluster, behind: ObjectStore) -> int:
     Raises:
         Violation: I14.
     """
-    looked = 0
+    checked = 0
     for epoch in _committed(cluster)[-3:]:
         if _spoiled_of(cluster, epoch):
             continue
         report = verify_epoch(behind, epoch, cluster.keys, deep=False, stop_at_first=True)
-        looked += 1
+        checked += 1
         if not report.ok:
             first = report.findings[0]
             raise Violation(
                 "I14", f"epoch {epoch} is called damaged because a listing is behind: {first.kind} {first.detail}"
             )
-    return looked
+    return checked
 
 
 def check_rot(cluster: SimulatedCluster) -> None:
-    """The last look at the store.
+    """At the end of a run, verify the newest corrupt and intact epochs.
 
     Raises:
         Violation: I14 or I16.
@@ -80,16 +81,16 @@ def check_rot(cluster: SimulatedCluster) -> None:
     for epoch in damaged[-LOOKED_AT:]:
         _check_found(cluster, epoch, _spoiled_of(cluster, epoch))
         _check_not_silent(cluster, epoch)
-    whole = [epoch for epoch in _committed(cluster) if epoch not in damaged]
+    intact = [epoch for epoch in _committed(cluster) if epoch not in damaged]
     verifier = Verifier(cluster.store.now, cluster.keys, stop_at_first=True)
-    for epoch in whole[-LOOKED_AT:]:
+    for epoch in intact[-LOOKED_AT:]:
         report = verifier.verify(epoch)
         if not report.ok:
             first = report.findings[0]
             raise Violation("I14", f"epoch {epoch} has no spoiled object, but {first.kind} {first.key}: {first.detail}")
     if damaged:
         cluster.probes.hit("rot.committed_epoch_damaged")
-    if damaged and whole and whole[-1] > damaged[0]:
+    if damaged and intact and intact[-1] > damaged[0]:
         cluster.probes.hit("rot.later_epoch_whole")
 
 
@@ -111,7 +112,7 @@ def was_spoiled(cluster: SimulatedCluster, epoch: int) -> bool:
 def _once_spoiled(cluster: SimulatedCluster, epoch: int) -> list[str]:
     if not cluster.store.spoiled.meant:
         return []
-    named = dict.fromkeys(each.key for each in walk_epoch(cluster.store.meant, epoch))
+    named = dict.fromkeys(reference.key for reference in walk_epoch(cluster.store.meant, epoch))
     return [key for key in named if key in cluster.store.spoiled.meant]
 
 
@@ -129,23 +130,28 @@ def _check_found(cluster: SimulatedCluster, epoch: int, spoiled: list[str]) -> N
 
 
 def _not_hidden(cluster: SimulatedCluster, epoch: int, spoiled: list[str]) -> list[str]:
-    """The damaged objects that a whole one names. Nobody can know of the others."""
-    found: list[str] = []
+    """Return the corrupt objects that an intact object references. Verification cannot discover the others."""
+    discoverable: list[str] = []
     hidden: set[str] = set()
     files: dict[str, set[str]] = {}
     stored = StoredEpoch(cluster.store.meant, read_outline(cluster.store.meant, epoch))
     for name in stored.rows:
         sleepers = stored.without_sleepers(name).sleepers
         files[name] = {pack_key(chunk.pack) for file in (sleepers.files if sleepers else ()) for chunk in file.chunks}
-    for each in walk_epoch(cluster.store.meant, epoch):
-        # A damaged sleeper file hides the other packs of its participant, as a layer does. Of several, any may be found first.
-        if each.chunk is not None and (lost := files[each.participant].intersection(spoiled)) and lost != {each.key}:
+    for reference in walk_epoch(cluster.store.meant, epoch):
+        # A corrupt index of sleeping agents hides its participant's other packs, like a corrupt snapshot layer. If
+        # there are several, any of them may be found first.
+        if (
+            reference.chunk is not None
+            and (lost := files[reference.participant].intersection(spoiled))
+            and lost != {reference.key}
+        ):
             continue
-        if each.key in spoiled and hidden.isdisjoint(("", each.participant)):
-            found.append(each.key)
-            if each.chunk is None:
-                hidden.add(each.participant)
-    return found
+        if reference.key in spoiled and hidden.isdisjoint(("", reference.participant)):
+            discoverable.append(reference.key)
+            if reference.chunk is None:
+                hidden.add(reference.participant)
+    return discoverable
 
 
 def _check_not_silent(cluster: SimulatedCluster, epoch: int) -> None:
@@ -161,19 +167,19 @@ def _check_not_silent(cluster: SimulatedCluster, epoch: int) -> None:
 
 
 def demand_healed(cluster: SimulatedCluster) -> None:
-    """Damage an object of the newest epoch. An epoch must follow in which all parts of running participants are whole.
+    """Corrupt an object of the newest epoch, and require a later epoch to be intact for all running participants.
 
     Raises:
-        LivenessViolation: None does.
+        LivenessViolation: No such epoch commits in time.
     """
     options, world, history = cluster.options, cluster.world, cluster.oracles.history
     keys = _healable(cluster)
     if not keys or not cluster.store.spoil(stream(options.seed, "damage to heal").pick(keys)):
         return
-    end = world.now + _SCRUB_BOUND_NS + len(keys) * _EACH_NS
-    end += 4 * (options.interval_ns + options.pause_ns + options.deadline_ns)
+    deadline = world.now + _SCRUB_BOUND_NS + len(keys) * _EACH_NS
+    deadline += 4 * (options.interval_ns + options.pause_ns + options.deadline_ns)
     while damaged := [key for key in _healable(cluster) if cluster.store.is_spoiled(key)]:
-        if not world.run(end, until=lambda newest=history.committed: history.committed > newest):  # type: ignore[misc]
+        if not world.run(deadline, until=lambda newest=history.committed: history.committed > newest):  # type: ignore[misc]
             raise LivenessViolation(
                 "L11", f"the newest epoch, {history.committed}, still needs {damaged[0]}, which is damaged"
             )
@@ -186,4 +192,7 @@ def _healable(cluster: SimulatedCluster) -> list[str]:
         return []
     running = {name for name, life in cluster.lives.items() if life.member}
     named = list(walk_epoch(cluster.store.meant, epoch))
-    return sorted({each.key for each in named} - {each.key for each in named if each.participant not in running})
+    return sorted(
+        {reference.key for reference in named}
+        - {reference.key for reference in named if reference.participant not in running}
+    )

@@ -1,4 +1,7 @@
-"""I55: the list of tasks has each task once, in the state that its records give it, whatever summaries and pages do."""
+"""Checks that the paged task list shows each task once, in the state that its history records imply (I55).
+
+A task is all the turns caused by one input. Its state is the first one in `_RANKS` that any of its turns has.
+"""
 
 from __future__ import annotations
 
@@ -29,22 +32,24 @@ _RANKS: Final = list(dict.fromkeys(_STATE_OF.values()))
 def check_task_list(store: ObjectStore, links: Links, standing: list[Turn]) -> None:
     """Compare all pages with the records that are neither undone nor forgotten. Raises `Violation`."""
     last = {
-        (each.first_name or each.message.target, each.message.turn_id, each.outcome.endswith("done")): each
-        for each in sorted(standing, key=lambda each: each.order)
-        if each.message.origin and each.outcome != "files"
+        (record.first_name or record.message.target, record.message.turn_id, record.outcome.endswith("done")): record
+        for record in sorted(standing, key=lambda record: record.order)
+        if record.message.origin and record.outcome != "files"
     }
     states: defaultdict[str, set[str]] = defaultdict(set)
-    for each in last.values():
-        answered = each.outcome in {"cancelled", "rejected"} and each.message.is_call and each.message.source != OUTSIDE
-        states[each.message.origin].add("done" if answered else _STATE_OF[each.outcome])
-    everything = sorted((task, min(found, key=_RANKS.index)) for task, found in states.items())
-    waiting = sorted((task, "waiting") for task, found in states.items() if "waiting" in found)
+    for record in last.values():
+        answered = (
+            record.outcome in {"cancelled", "rejected"} and record.message.is_call and record.message.source != OUTSIDE
+        )
+        states[record.message.origin].add("done" if answered else _STATE_OF[record.outcome])
+    everything = sorted((task, min(turn_states, key=_RANKS.index)) for task, turn_states in states.items())
+    waiting = sorted((task, "waiting") for task, turn_states in states.items() if "waiting" in turn_states)
     for state, expected in (("", everything), ("waiting", waiting)):
         listed, before, more = [], (NO_END, 0), True
         while more:
             wanted = Wanted(state=state, before=before, limit=1 + len(everything) // 2)
             rows, more = TaskReader(store, list_sizes, links).page(wanted)
-            listed += [(each.token, each.state) for each in rows]
+            listed += [(row.token, row.state) for row in rows]
             before = rows[-1].place if more else before
         if sorted(listed) != expected:
             wrong = sorted(set(listed) ^ set(expected))[:4]
