@@ -50,8 +50,9 @@ FOLLOWER: Final = "a follower"
 LEADER: Final = "leader"
 """Value of `Fault.who` that selects the current leader. Needs `Options.one_url`."""
 TOPOLOGIES: Final = ("mesh", "ring", "line", "star", "random", "one-way", "isolated")
-"""``one-way``: not strongly connected, with a member that only sends and one that only receives; ``isolated``: a mesh, and a
-member without any channel."""
+"""``one-way``: not strongly connected, with a member that only sends and one that only receives; ``isolated``: a mesh,
+and a member without any channel.
+"""
 WORKLOADS: Final = ("bank", "ring", "pipeline", "conversation", "growth", "hot-spot")
 ASKED_FOR: Final = (
     "same-way",
@@ -137,7 +138,7 @@ BOUNDS: Final[dict[str, tuple[int, int]]] = {
     "change_ns": (0, LENGTH_MAX_NS),
     "steps_max": (1, 10**12),
 }
-"""Inclusive range of each numeric option, in files and on the command line."""
+"""Inclusive range of each numeric option, in files and on the command lineage."""
 
 
 class Options(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):

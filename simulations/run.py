@@ -72,7 +72,7 @@ class Outcome:
     commits: int = 0
     aborts: int = 0
     recorded: int = 0
-    """In-flight messages in the judged manifests."""
+    """In-flight messages in the checked manifests."""
     probes: dict[str, int] = field(default_factory=dict)
     fired: dict[str, int] = field(default_factory=dict)
     last: list[str] = field(default_factory=list)

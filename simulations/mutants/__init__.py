@@ -1,1 +1,1 @@
-"""Planted bugs (mutants). They show whether the simulator finds bugs."""
+"""Mutants: deliberate bugs that are patched into Cleancut for one run, to test that the simulator finds them."""

@@ -1,9 +1,10 @@
-"""Planted bugs (mutants) for testing the simulator. A run's options switch one on.
+"""The registry of mutants: deliberate bugs that test the simulator's oracles. `Options.mutant` selects one.
 
-A mutant patches the product's code for one run.
-With most mutants the cluster's own check of each cut (the assembler) is switched off, so that the simulator's oracles must find the
-bug, and not the product. Each mutant must be caught within 2,000 seeds. ``cleancut simulate mutants --write
-simulations/mutants/README.md`` updates the table of results.
+A mutant patches Cleancut's code for one run. Its entry also lists the options and faults that the bug needs in order to
+have an effect. By default, the leader's own validation of each cut (the assembler) is disabled, so that an oracle has
+to find the bug. Each mutant must be caught within 2,000 seeds.
+
+`cleancut simulate mutants --write simulations/mutants/README.md` updates the table of results.
 """
 
 from __future__ import annotations
@@ -69,39 +70,39 @@ def on(name: str) -> bool:
 
 @dataclass(frozen=True, kw_only=True)
 class Mutant:
-    """One planted bug."""
+    """A deliberate bug and the kind of run that exposes it."""
 
     what: str
-    """The bug in words."""
+    """A one-line description of the bug."""
     patch: Callable[[Patcher], None]
     blind: bool = True
     """Switch the assembler's checks off."""
     recovery: bool = False
-    """A bug in rollbacks, which only worlds with recovery have."""
+    """Needs `Options.recovery`: the bug is in rollbacks."""
     elsewhere: bool = False
-    """A bug in placement or renames, which only worlds with `Options.elsewhere` have."""
+    """Needs `Options.elsewhere`: the bug is in placement or renames."""
     turns: bool = False
-    """A bug in logs of turns, which only worlds that log turns have."""
+    """Needs turn logs."""
     deploys: bool = False
-    """A bug in handovers, which only worlds with `Options.deploys` have."""
+    """Needs `Options.deploys`: the bug is in handovers."""
     adaptive: bool = False
-    """A bug that only a policy has which leaves out epochs."""
+    """Needs the adaptive policy, which skips epochs."""
     collects: bool = False
-    """A bug that only worlds with `Options.collects` have."""
+    """Needs garbage collection of epochs."""
     asks: bool = False
-    """A bug that only an operator meets who asks at a point of the protocol."""
+    """Needs operator requests that are timed to a failpoint."""
     cut_off: bool = False
-    """A bug in effect leases, which only worlds with a host that is cut off show."""
+    """Needs a partitioned host: the bug is in effect leases."""
     blocked: bool = False
-    """A bug that only worlds with a blocked event loop have."""
+    """Needs a blocked event loop."""
     markers: Literal["all", "in-use", "mixed"] = "all"
-    """`Options.markers` of its worlds."""
+    """The value of `Options.markers` in its runs."""
     faults: tuple[str | Fault, ...] | None = None
-    """The faults of its worlds, or their kinds, for a bug that drawn ones seldom bring out; None: those that the seed draws."""
+    """Fixed faults or fault kinds, for a bug that random faults rarely expose. None keeps the seed's faults."""
     world: Mapping[str, Any] = field(default_factory=dict)
-    """Options that its worlds have in place of drawn ones."""
+    """Options that override the generated ones."""
     workload: str | None = None
-    """The only workload that finds the bug; None: any that the seed draws."""
+    """The only workload that exposes the bug, or None for any."""
 
 
 @contextmanager
@@ -170,9 +171,9 @@ _OFFLINE: Final[dict[str, Any]] = {
     },
 }
 _TURNS: Final[dict[str, Any]] = {"recovery": True, "turns": True}
-"""Properties that all planted bugs of one kind share."""
+"""Properties that all mutants of one kind share."""
 _SMALL: Final = {"nodes": 3, "topology": "mesh", "faults_ns": 4 * SECOND, "interval_ns": 300 * MS, "store_ns": 5 * MS}
-"""A world in which epochs commit while there are faults."""
+"""A small cluster in which epochs commit during the fault phase."""
 _BUSY: Final = {
     **_SMALL,
     "workload": "bank",
@@ -181,15 +182,15 @@ _BUSY: Final = {
     "latency_ns": 5 * MS,
     "jitter_ns": 40 * MS,
 }
-"""The same, with messages in flight at most cuts."""
+"""Like `_SMALL`, with messages in flight at most cuts."""
 _BRIEF: Final = {**_SMALL, "workload": "bank", "nodes": 2, "coordinators": 1, "tick_ns": 200 * MS, "faults_ns": MS}
-"""A cluster that costs next to nothing, for bugs that an act after its run finds."""
+"""A minimal cluster, for bugs that a component check after the run finds."""
 _READER: Final[dict[str, Any]] = {"faults": (), "world": {**_BRIEF, "reader": True}}
 _MQTT: Final[dict[str, Any]] = {"faults": (), "world": {**_BRIEF, "transports": True, "broker": True}}
 _WEBSOCKET: Final[dict[str, Any]] = {"faults": (), "world": {**_BRIEF, "transports": True, "broker": False}}
 _SEALED: Final[dict[str, Any]] = {"faults": (), "world": {**_BUSY, "sealed": True, "faults_ns": 2 * SECOND}}
 _OVERLAPPING: Final = {**_BUSY, "max_concurrent": 3, "interval_ns": 20 * MS, "pause_ns": 0, "faults_ns": 2 * SECOND}
-"""An epoch begins before the one before has closed its channels."""
+"""Each epoch starts while the previous one is still recording channels."""
 _SELDOM: Final = {
     **_SMALL,
     "workload": "hot-spot",
@@ -197,28 +198,32 @@ _SELDOM: Final = {
     "latency_ns": 40 * MS,
     "faults_ns": 9 * SECOND,
 }
-"""Jobs are seldom, so one may be on its way to a participant in which nothing has changed."""
+"""Jobs are rare, so one can be in flight to a participant whose state has not changed."""
 _SLOW: Final = {"interval_ns": 3 * SECOND, "max_concurrent": 1, "tick_ns": SECOND, "burst": 1, "deep": False}
 """For bugs that show only when minutes have passed: little happens in them, so the run is short."""
 
 MUTANTS: Final[dict[str, Mutant]] = {
     "late-marker": Mutant(what="a message overtakes the marker", patch=at_snapshots.late_marker),
-    "late-marker-seen": Mutant(what="the same, and the assembler looks", patch=at_snapshots.late_marker, blind=False),
+    "late-marker-seen": Mutant(
+        what="a message overtakes the marker, with cut validation enabled", patch=at_snapshots.late_marker, blind=False
+    ),
     "always-idle": Mutant(
-        what="a channel with messages on their way counts as idle", patch=at_markers.always_idle, markers="in-use"
+        what="a channel with unacknowledged messages counts as idle", patch=at_markers.always_idle, markers="in-use"
     ),
     "deferred-never-sent": Mutant(
-        what="a message leaves without the deferred marker", patch=at_markers.never_ahead, markers="in-use"
+        what="a message is sent without the deferred marker", patch=at_markers.never_ahead, markers="in-use"
     ),
     "idle-is-empty": Mutant(
-        what="what was recorded on an idle channel is dropped",
+        what="messages recorded on an idle channel are dropped",
         patch=at_markers.idle_is_empty,
         markers="in-use",
         faults=(),
         world={**_BUSY, "tick_ns": 200 * MS},
     ),
     "idle-too-early": Mutant(
-        what="channels are called idle before all have recorded", patch=at_markers.word_early, markers="in-use"
+        what="channels are declared idle before all members have taken their cut",
+        patch=at_markers.word_early,
+        markers="in-use",
     ),
     "deferred-overwritten": Mutant(
         what="a new epoch drops the deferred markers of an open one",
@@ -234,14 +239,14 @@ MUTANTS: Final[dict[str, Mutant]] = {
         **_TURNS,
     ),
     "no-fifo": Mutant(
-        what="a frame ahead of a gap is taken as the next",
+        what="a frame after a sequence gap is accepted as the next one",
         patch=at_snapshots.no_fifo,
         faults=("lose", "reorder"),
         world={**_BUSY, "broker": True},
     ),
-    "repeats": Mutant(what="a frame that comes again is taken again", patch=at_snapshots.repeats),
+    "repeats": Mutant(what="a duplicate frame is delivered again", patch=at_snapshots.repeats),
     "early-ack": Mutant(
-        what="acknowledged before it was handed on",
+        what="out-of-order frames are acknowledged before they are delivered",
         patch=at_snapshots.early_ack,
         faults=("lose", "reorder"),
         world={
@@ -254,14 +259,17 @@ MUTANTS: Final[dict[str, Mutant]] = {
         },
     ),
     "no-resend": Mutant(
-        what="what was lost does not leave again",
+        what="lost frames are not resent",
         patch=at_snapshots.no_resend,
         faults=("lose",),
         world={**_SMALL, "broker": True},
     ),
-    "old-session": Mutant(what="frames of a peer's older session are taken", patch=at_snapshots.old_session),
+    "old-session": Mutant(what="frames from a peer's previous session are accepted", patch=at_snapshots.old_session),
     "early-report": Mutant(
-        what="reported before the last marker is in", patch=at_snapshots.early_report, faults=(), world=_BUSY
+        what="a snapshot is reported before the last marker arrives",
+        patch=at_snapshots.early_report,
+        faults=(),
+        world=_BUSY,
     ),
     "stale-marker": Mutant(
         what="the marker of an ended epoch counts for an open one",
@@ -270,7 +278,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
         world=_BUSY,
     ),
     "newest-only": Mutant(
-        what="of overlapping epochs only the newest records",
+        what="when epochs overlap, only the newest records messages correctly",
         patch=at_snapshots.newest_only,
         faults=(),
         world=_OVERLAPPING,
@@ -290,23 +298,21 @@ MUTANTS: Final[dict[str, Mutant]] = {
     ),
     "channel-dropped": Mutant(what="recorded channel states are not written", patch=at_snapshots.channel_dropped),
     "snapshot-before-packs": Mutant(
-        what="reported while packs are not durable yet", patch=at_drivers.snapshot_before_packs
+        what="a snapshot is reported before its packs are durable", patch=at_drivers.snapshot_before_packs
     ),
     "no-file-sync": Mutant(
         what="a put is answered before its bytes are synced", patch=at_store.sync_of_files(lambda *_: None)
     ),
     "no-folder-sync": Mutant(what="a put is answered before its name is synced", patch=at_store.no_folder_sync),
     "sync-again": Mutant(
-        what="an fsync that failed is tried again and believed", patch=at_store.sync_of_files(at_store.sync_twice)
+        what="a failed fsync is retried and the retry is trusted", patch=at_store.sync_of_files(at_store.sync_twice)
     ),
     "folder-believed": Mutant(
-        what="a folder's fsync is believed although an earlier one failed", patch=at_store.folder_believed
+        what="a directory's fsync is trusted although an earlier one failed", patch=at_store.folder_believed
     ),
-    "digest-unchecked": Mutant(
-        what="an object is decoded although its digest is not that of its name", patch=at_store.digest_unchecked
-    ),
+    "digest-unchecked": Mutant(what="object digests are not verified", patch=at_store.digest_unchecked),
     "chunk-unchecked": Mutant(
-        what="a chunk is taken whatever its digest is",
+        what="chunk digests are not verified",
         patch=at_store.chunk_unchecked,
         faults=("store-rot",),
         world=_SMALL,
@@ -315,13 +321,13 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="verification does not look into packs", patch=at_store.packs_unread, faults=("store-rot",), world=_SMALL
     ),
     "listing-believed": Mutant(
-        what="what a listing does not name is called lost",
+        what="an epoch that is missing from a stale listing is reported as lost",
         patch=at_store.listing_believed,
         faults=("store-stale-list",),
         world=_SMALL,
     ),
     "damage-stays": Mutant(
-        what="a damaged object is in the way of the right one",
+        what="a put never replaces a corrupt object",
         patch=at_store.damage_stays,
         faults=("store-rot-manifest",),
         world=_SMALL,
@@ -339,21 +345,25 @@ MUTANTS: Final[dict[str, Mutant]] = {
         world={**_SMALL, **_SLOW, "nodes": 2, "coordinators": 1},
     ),
     "scrub-needs-commits": Mutant(
-        what="a cluster at rest is not scrubbed", patch=at_store.scrub_needs_commits, adaptive=True
+        what="the scrub runs only after commits, so never in an idle cluster",
+        patch=at_store.scrub_needs_commits,
+        adaptive=True,
     ),
     "damaged-pack-kept": Mutant(
-        what="a pack is found damaged and named again",
+        what="a pack that was found corrupt is referenced again",
         patch=at_store.damaged_pack_kept,
         faults=(),
         world={**_SMALL, **_SLOW, "nodes": 2, "coordinators": 1},
     ),
     "mac-unchecked": Mutant(
-        what="frames are taken whatever their MAC is", patch=at_store.mac_unchecked, faults=("forge",), world=_BUSY
+        what="frame MACs are not verified", patch=at_store.mac_unchecked, faults=("forge",), world=_BUSY
     ),
     "any-key-opens": Mutant(
         what="a sealed frame is opened with the key of any peer", patch=at_edges.any_key_opens, **_SEALED
     ),
-    "not-encrypted": Mutant(what="sealed frames stay readable", patch=at_edges.not_encrypted, **_SEALED),
+    "not-encrypted": Mutant(
+        what="sealed frames are authenticated but not encrypted", patch=at_edges.not_encrypted, **_SEALED
+    ),
     "close-unconfirmed": Mutant(
         what="MQTT closes before the broker has the last frames", patch=at_edges.close_unconfirmed, **_MQTT
     ),
@@ -364,24 +374,28 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="a half-open WebSocket is never replaced", patch=at_edges.silent_socket_kept, **_WEBSOCKET
     ),
     "later-segments-unmissed": Mutant(
-        what="a log's reader does not notice segments that were begun after it listed the names",
+        what="a log reader misses segments created after it listed the directory",
         patch=at_edges.later_segments_unmissed,
         **_READER,
     ),
     "batches-uncut": Mutant(
-        what="a reader gets records twice if a drop joins two segments", patch=at_edges.batches_uncut, **_READER
+        what="a log reader returns records twice after compaction merges two segments",
+        patch=at_edges.batches_uncut,
+        **_READER,
     ),
     "names-tell-changes": Mutant(
-        what="a reader takes two drops that change no name for damage", patch=at_edges.names_tell_changes, **_READER
+        what="a log reader reports corruption if compaction changes files but not their names",
+        patch=at_edges.names_tell_changes,
+        **_READER,
     ),
     "aborted-forgets": Mutant(
-        what="what had changed before an aborted epoch counts as stored",
+        what="changes before an aborted epoch count as stored",
         patch=at_store.aborted_forgets,
         faults=("abort",),
         world={**_SMALL, "workload": "growth", "nodes": 2, "tick_ns": 200 * MS},
     ),
     "aborted-named": Mutant(
-        what="chunks of an aborted epoch are named by the next",
+        what="an epoch references chunks of an aborted one",
         patch=at_store.aborted_named,
         faults=("abort",),
         world={**_SMALL, "workload": "growth", "nodes": 2, "tick_ns": 200 * MS, "collects": True},
@@ -393,7 +407,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
         world=_SELDOM,
     ),
     "repeated-wrongly-seen": Mutant(
-        what="the same, and the assembler looks",
+        what="a snapshot is reused despite in-flight messages, with cut validation enabled",
         patch=at_layers.repeated_despite_messages,
         blind=False,
         faults=(),
@@ -402,14 +416,20 @@ MUTANTS: Final[dict[str, Mutant]] = {
     "never-repeated": Mutant(
         what="an idle participant writes a snapshot in each epoch", patch=at_layers.never_repeated
     ),
-    "timers-do-not-age": Mutant(what="timers of an earlier cut count from this one", patch=at_layers.timers_do_not_age),
+    "timers-do-not-age": Mutant(
+        what="timers in a reused snapshot are measured from the new cut", patch=at_layers.timers_do_not_age
+    ),
     "patch-empty": Mutant(what="a patch copies the old record", patch=at_layers.patch_empty, workload="growth"),
     "table-not-stored": Mutant(what="a manifest is stored without its member table", patch=at_layers.table_not_stored),
     "head-believed": Mutant(
-        what="the first report of a session is believed", patch=at_layers.head_believed, world={"bucket": True}
+        what="the leader trusts a session's first report without reading its snapshot",
+        patch=at_layers.head_believed,
+        world={"bucket": True},
     ),
     "head-forgotten": Mutant(
-        what="an idle epoch reads the heads from a bucket", patch=at_layers.head_forgotten, world={"bucket": True}
+        what="the leader rereads unchanged snapshots in every epoch",
+        patch=at_layers.head_forgotten,
+        world={"bucket": True},
     ),
     "busy-overlooked": Mutant(
         what="a cut looks only at agents that have begun a turn", patch=at_layers.busy_overlooked
@@ -420,19 +440,19 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="the manifest is written before the seal is in the log", patch=at_snapshots.manifest_before_seal
     ),
     "commit-before-manifest": Mutant(
-        what="committed while the manifest is being written", patch=at_snapshots.commit_before_manifest
+        what="an epoch commits while its manifest is still being written", patch=at_snapshots.commit_before_manifest
     ),
     "told-at-seal": Mutant(what="the commit is announced at the seal", patch=at_snapshots.told_at_seal),
     "sealed-aborted": Mutant(
         what="a sealed epoch can be aborted", patch=at_snapshots.sealed_aborted, faults=("abort",), world=_SMALL
     ),
     "forsaken-unasked": Mutant(
-        what="a sealed epoch is given up although its manifest can still come", patch=at_store.forsaken_unasked
+        what="a sealed epoch is abandoned although its manifest may still be written", patch=at_store.forsaken_unasked
     ),
     "sealed-for-ever": Mutant(
-        what="a sealed epoch whose parts are gone is never given up", patch=at_store.sealed_for_ever
+        what="a sealed epoch whose snapshots are lost is never abandoned", patch=at_store.sealed_for_ever
     ),
-    "any-term": Mutant(what="the ledger takes commands of a deposed leader", patch=at_snapshots.any_term),
+    "any-term": Mutant(what="the ledger accepts commands from a deposed leader", patch=at_snapshots.any_term),
     "obeys-any-term": Mutant(
         what="participants obey a deposed leader",
         patch=at_snapshots.obeys_any_term,
@@ -441,19 +461,19 @@ MUTANTS: Final[dict[str, Mutant]] = {
     ),
     "join-open": Mutant(what="the topology changes while an epoch is open", patch=at_snapshots.join_open),
     "maker-matters": Mutant(
-        what="a manifest's bytes depend on who leads",
+        what="a manifest's bytes depend on the leader's term",
         patch=at_snapshots.maker_matters,
         faults=("crash-leader", "depose"),
         world={**_SMALL, "coordinators": 3, "store_ns": 100 * MS},
     ),
     "no-retry": Mutant(
-        what="a proposal that was lost is not made again",
+        what="a lost proposal is not retried",
         patch=at_snapshots.no_retry,
         faults=("log-lose", "log-refuse"),
         world=_SMALL,
     ),
     "not-handed-over": Mutant(
-        what="what was in flight does not come back",
+        what="in-flight messages are not restored",
         patch=at_recovery.not_handed_over,
         blind=False,
         recovery=True,
@@ -461,19 +481,19 @@ MUTANTS: Final[dict[str, Mutant]] = {
         world=_BUSY,
     ),
     "handed-over-twice": Mutant(
-        what="what was in flight comes back twice",
+        what="in-flight messages are restored twice",
         patch=at_recovery.handed_over_twice,
         blind=False,
         recovery=True,
         faults=("crash",),
         world=_BUSY,
     ),
-    "timers-lost": Mutant(what="timers do not come back", patch=at_recovery.timers_lost, blind=False, recovery=True),
+    "timers-lost": Mutant(what="timers are not restored", patch=at_recovery.timers_lost, blind=False, recovery=True),
     "state-kept": Mutant(
-        what="an agent keeps the state that it has", patch=at_recovery.state_kept, blind=False, recovery=True
+        what="an agent keeps its current state in a rollback", patch=at_recovery.state_kept, blind=False, recovery=True
     ),
     "not-acknowledged-again": Mutant(
-        what="a repeated restore order is not answered",
+        what="a repeated restore command is not acknowledged",
         patch=at_recovery.not_acknowledged_again,
         blind=False,
         recovery=True,
@@ -481,22 +501,25 @@ MUTANTS: Final[dict[str, Mutant]] = {
         world={**_SMALL, **_SLOW, "nodes": 2, "coordinators": 3, "by_hand": False},
     ),
     "begun-early": Mutant(
-        what="an incarnation begins before all have their parts",
+        what="an incarnation starts before all members are restored",
         patch=at_recovery.begun_early,
         blind=False,
         recovery=True,
     ),
     "not-fenced": Mutant(
-        what="restore orders leave before the store is fenced", patch=at_recovery.not_fenced, blind=False, recovery=True
+        what="restore commands are sent before the store is fenced",
+        patch=at_recovery.not_fenced,
+        blind=False,
+        recovery=True,
     ),
     "old-incarnation": Mutant(
-        what="frames of an older incarnation are taken",
+        what="frames from an older incarnation are accepted",
         patch=at_recovery.old_incarnation_taken,
         blind=False,
         recovery=True,
     ),
     "streams-kept": Mutant(
-        what="channels go on where the older incarnation's ended",
+        what="channel state survives a rollback",
         patch=at_recovery.left_as_it_was,
         blind=False,
         recovery=True,
@@ -504,37 +527,42 @@ MUTANTS: Final[dict[str, Mutant]] = {
         world={**_SMALL, **_SLOW, "nodes": 2, "coordinators": 1},
     ),
     "back-to-the-base": Mutant(
-        what="a rollback goes to where the incarnation began, not to its newest epoch",
+        what="a rollback uses the incarnation's starting epoch instead of its newest",
         patch=at_recovery.sealed_passed_over,
         blind=False,
         recovery=True,
     ),
     "incarnation-in-memory": Mutant(
-        what="the incarnation that is entered is not on the disk",
+        what="a participant does not persist its new incarnation",
         patch=at_recovery.incarnation_in_memory,
         blind=False,
         recovery=True,
     ),
     "any-session": Mutant(
-        what="orders are obeyed whatever session they name", patch=at_recovery.any_session, blind=False, recovery=True
+        what="a participant executes commands addressed to other sessions",
+        patch=at_recovery.any_session,
+        blind=False,
+        recovery=True,
     ),
     "newer-dropped": Mutant(
-        what="what comes from a newer incarnation is dropped",
+        what="frames from a newer incarnation are dropped",
         patch=at_recovery.newer_dropped,
         blind=False,
         recovery=True,
     ),
     "restored-again": Mutant(
-        what="a repeated restore order is carried out again",
+        what="a repeated restore command is executed again",
         patch=at_recovery.restored_again,
         blind=False,
         recovery=True,
         faults=("crash", "cut-control", "crash-leader"),
         world={**_SMALL, "store_ns": 100 * MS},
     ),
-    "timers-twice": Mutant(what="timers come back twice", patch=at_recovery.timers_twice, blind=False, recovery=True),
+    "timers-twice": Mutant(
+        what="timers are restored twice", patch=at_recovery.timers_twice, blind=False, recovery=True
+    ),
     "timers-by-wall-clock": Mutant(
-        what="after a rollback, leaders' wall clocks say how old timers are",
+        what="after a rollback, timer ages are computed from two leaders' wall clocks",
         patch=at_recovery.timers_by_wall_clock,
         blind=False,
         recovery=True,
@@ -559,83 +587,83 @@ MUTANTS: Final[dict[str, Mutant]] = {
         },
     ),
     "input-of-two-hosts": Mutant(
-        what="input that an agent has had by another way is delivered again",
+        what="input that an agent received through another host is delivered again",
         patch=at_elsewhere.input_of_two_hosts,
         **_OUTSIDE,
         elsewhere=True,
     ),
     "input-had-forgotten": Mutant(
-        what="which input its agents have had is no part of a cut",
+        what="a cut does not record which inputs its agents have received",
         patch=at_elsewhere.input_had_forgotten,
         **_OUTSIDE,
         elsewhere=True,
     ),
     "input-stays-away": Mutant(
-        what="who comes back after others took its agents does not replay what it had acknowledged",
+        what="a host that returns after a takeover does not replay its acknowledged input",
         patch=at_elsewhere.input_stays_away,
         **_OUTSIDE,
         elsewhere=True,
     ),
     "renamed-anew": Mutant(
-        what="an agent that begins again does its work under the name that it has by now",
+        what="a renamed agent that restarts derives step ids from its new name",
         patch=at_elsewhere.renamed_anew,
         **_OUTSIDE,
         elsewhere=True,
     ),
     "input-misnamed": Mutant(
-        what="input that comes again goes to whoever has its agent's name by now",
+        what="replayed input goes to the agent that now has its target's old name",
         patch=at_elsewhere.input_misnamed,
         **_OUTSIDE,
         elsewhere=True,
     ),
     "two-hosts": Mutant(
-        what="an agent that goes to another host stays where it was, too",
+        what="an agent that moves also stays on its old host",
         patch=at_elsewhere.two_hosts,
         **_ELSEWHERE,
     ),
     "left-on-the-way": Mutant(
-        what="what was in flight to an agent from another host is not delivered",
+        what="messages in flight to a moved agent are not delivered",
         patch=at_elsewhere.left_on_the_way,
         **_ELSEWHERE,
         faults=("move",),
         world={**_BUSY, "takeover_ns": SECOND},
     ),
     "names-on-the-way": Mutant(
-        what="what was in flight keeps the names of the epoch",
+        what="in-flight messages keep the old names of renamed agents",
         patch=at_elsewhere.names_on_the_way,
         **_ELSEWHERE,
         faults=("swap",),
         world=_BUSY,
     ),
     "names-of-one-rollback": Mutant(
-        what="only the names of the newest rollback count, wherever the next one goes",
+        what="only the latest rollback's renames apply, even to an older epoch",
         patch=at_elsewhere.names_of_one_rollback,
         **_ELSEWHERE,
     ),
     "map-unchecked": Mutant(
-        what="a map of names is carried out whatever it says",
+        what="a rename map is not validated",
         patch=at_elsewhere.map_unchecked,
         **_ELSEWHERE,
     ),
     "given-is-lost": Mutant(
-        what="a host that comes back has not what it had been given",
+        what="a restarted host loses the agents that it had adopted",
         patch=at_elsewhere.given_is_lost,
         **_ELSEWHERE,
     ),
     "given-up-unasked": Mutant(
-        what="a restore gives up whatever nobody takes",
+        what="a restore abandons unhosted agents without the operator's consent",
         patch=at_elsewhere.given_up_unasked,
         **_ELSEWHERE,
     ),
     "begun-as-before": Mutant(
-        what="an agent that was given up begins anew as the one that it was",
+        what="an abandoned agent restarts with its old identity",
         patch=at_elsewhere.begun_as_before,
         **_ELSEWHERE,
         faults=("give-up",),
         world={**_SMALL, "workload": "pipeline", "takeover_ns": 0, "spares": 0, "lease_ns": 1500 * MS},
     ),
     "behind-its-sender": Mutant(
-        what="what waits for an agent goes on from an heir, wherever its sender is",
+        what="unrouted messages go to the lost host's successor instead of moving with their sender",
         patch=at_elsewhere.behind_its_sender,
         **_ELSEWHERE,
         faults=("leave", "move", "swap"),
@@ -649,30 +677,30 @@ MUTANTS: Final[dict[str, Mutant]] = {
         },
     ),
     "policy-ignored": Mutant(
-        what="a rollback goes further back although the policy refuses",
+        what="a rollback falls back to an older epoch although the policy forbids it",
         patch=at_elsewhere.policy_ignored,
         **_ELSEWHERE,
     ),
     "restore-behind-seal": Mutant(
-        what="a restore that comes behind a seal in the log is refused",
+        what="a restore is rejected if an epoch is sealed concurrently",
         patch=at_refusals.behind_seal,
         recovery=True,
         asks=True,
     ),
     "restore-behind-join": Mutant(
-        what="a restore is refused if a participant comes or goes just then",
+        what="a restore is rejected if the membership changes concurrently",
         patch=at_refusals.behind_join,
         recovery=True,
         asks=True,
     ),
     "trigger-impatient": Mutant(
-        what="a trigger does not wait for a join or a rollback",
+        what="an epoch trigger is rejected instead of waiting for a join or rollback",
         patch=at_refusals.trigger_impatient,
         recovery=True,
         asks=True,
     ),
     "owner-unchecked": Mutant(
-        what="whoever writes a log does not look whether it is still the owner",
+        what="a log writer does not check that it still owns the log",
         patch=at_outside.owner_unchecked,
         **_OUTSIDE,
         faults=tuple(
@@ -691,37 +719,37 @@ MUTANTS: Final[dict[str, Mutant]] = {
         },
     ),
     "claim-after-call": Mutant(
-        what="a step is claimed when it has been done",
+        what="a step is claimed only after it has run",
         patch=at_outside.claim_after_call,
         **_OUTSIDE,
     ),
     "token-of-chance": Mutant(
-        what="a step's token is another one each time",
+        what="a step gets a new id on each attempt",
         patch=at_outside.token_of_chance,
         **_OUTSIDE,
     ),
     "input-by-its-place": Mutant(
-        what="an input's message is named after its place in the log",
+        what="an input's message id is derived from its log position",
         patch=at_outside.input_by_its_place,
         **_OUTSIDE,
     ),
     "identity-is-the-name": Mutant(
-        what="clusters of one name get one identity",
+        what="clusters with the same name get the same identity",
         patch=at_outside.identity_is_the_name,
         **_OUTSIDE,
     ),
     "ledger-rolls-back": Mutant(
-        what="the effect ledger goes back with the state",
+        what="a rollback also reverts the effect ledger",
         patch=at_outside.ledger_rolls_back,
         **_OUTSIDE,
     ),
     "undone-at-own-place": Mutant(
-        what="what undone turns did is found at its own place alone",
+        what="steps of undone turns are matched only by position",
         patch=at_outside.undone_at_own_place,
         **_OUTSIDE,
     ),
     "undone-of-any-arguments": Mutant(
-        what="a step gets what an undone one did, whatever that was for",
+        what="a step reuses an undone step's result regardless of its arguments",
         patch=at_outside.undone_of_any_arguments,
         **_OUTSIDE,
     ),
@@ -743,85 +771,85 @@ MUTANTS: Final[dict[str, Mutant]] = {
         **_OUTSIDE,
     ),
     "input-acknowledged-on-entering": Mutant(
-        what="an input that enters before its sync is acknowledged at once",
+        what="an input that is delivered before its sync is acknowledged immediately",
         patch=at_turns.input_acknowledged_on_entering,
         turns=True,
         faults=("crash", "crash-together"),
         **_OUTSIDE,
     ),
     "released-at-emit": Mutant(
-        what="an output leaves when its turn commits",
+        what="an output is released when its turn commits, before any epoch",
         patch=at_outside.released_at_emit,
         **_OUTSIDE,
     ),
     "released-by-the-newest": Mutant(
-        what="a commit releases outputs of after its cut",
+        what="an epoch's commit releases outputs emitted after its cut",
         patch=at_outside.released_by_the_newest,
         **_OUTSIDE,
     ),
     "outputs-forgotten": Mutant(
-        what="outputs that an epoch holds do not come back",
+        what="a restore drops the epoch's pending outputs",
         patch=at_outside.outputs_forgotten,
         **_OUTSIDE,
     ),
     "sinks-unfenced": Mutant(
-        what="restore orders leave before the sinks are fenced",
+        what="restore commands are sent before the sinks are fenced",
         patch=at_outside.sinks_unfenced,
         **_OUTSIDE,
     ),
     "input-not-replayed": Mutant(
-        what="acknowledged input does not come again after a rollback",
+        what="acknowledged input is not replayed after a rollback",
         patch=at_outside.input_not_replayed,
         **_OUTSIDE,
     ),
     "word-overrides": Mutant(
-        what="an operator's word counts although the step has its end",
+        what="an operator's decision overrides a step that has already finished",
         patch=at_outside.word_overrides,
         **_OUTSIDE,
     ),
     "fork-charges": Mutant(
-        what="a fork in dry-run claims its steps like anybody",
+        what="a dry-run fork executes its steps",
         patch=at_outside.fork_charges,
         **_OUTSIDE,
     ),
     "fork-delivers": Mutant(
-        what="a fork in dry-run writes to the sinks that its program names",
+        what="a dry-run fork writes to the real sinks",
         patch=at_outside.fork_delivers,
         **_OUTSIDE,
     ),
     "acknowledged-unlogged": Mutant(
-        what="what is received is acknowledged before it is logged",
+        what="a received message is acknowledged before it is logged",
         patch=at_turns.acknowledged_unlogged,
         **_TURNS,
     ),
     "sent-unlogged": Mutant(
-        what="what turns send leaves before they are logged",
+        what="messages are sent before their turn is logged",
         patch=at_turns.sent_unlogged,
         **_TURNS,
     ),
     "released-unlogged": Mutant(
-        what="what turns put out leaves before they are logged",
+        what="outputs are released before their turn is logged",
         patch=at_turns.released_unlogged,
         **_TURNS,
         workload="orders",
     ),
     "reported-unlogged": Mutant(
-        what="a part is reported before the log that it covers is durable",
+        what="a snapshot is reported before the log that it covers is durable",
         patch=at_turns.reported_unlogged,
         **_TURNS,
     ),
     "beginning-unlogged": Mutant(
-        what="a log that is lost looks like one that has not begun",
+        what="the base precedes the log's first record, so a lost log looks like an empty one",
         patch=at_turns.beginning_unlogged,
         **_TURNS,
     ),
     "holes-passed-over": Mutant(
-        what="records behind a hole in a log are replayed",
+        what="recovery skips corrupt log records and replays later ones",
         patch=at_turns.holes_passed_over,
         **_TURNS,
     ),
     "logged-timers-by-wall-clock": Mutant(
-        what="after a restart from the log, the host's wall clock says how old timers are",
+        what="after a restart, the ages of logged timers are computed from the wall clock",
         patch=at_turns.logged_timers_by_wall_clock,
         blind=False,
         **_TURNS,
@@ -833,37 +861,37 @@ MUTANTS: Final[dict[str, Mutant]] = {
         **_TURNS,
     ),
     "unknown-not-rebased": Mutant(
-        what="a life whose log knows nothing of a peer computes digests from the beginning",
+        what="a process whose log lacks a peer restarts that stream's digest from zero",
         patch=at_turns.unknown_not_rebased,
         blind=False,
         **_TURNS,
     ),
     "truncated-at-report": Mutant(
-        what="a log is shortened at the report, not at the commit",
+        what="a log is truncated when the snapshot is reported, before the epoch commits",
         patch=at_turns.truncated_at_report,
         **_TURNS,
     ),
     "believed-unsynced": Mutant(
-        what="who recovers a log believes what is not synced",
+        what="recovery trusts log records that are only in the page cache",
         patch=at_turns.believed_unsynced,
         **_TURNS,
     ),
     "failed-sync-forgotten": Mutant(
-        what="a log's failed sync is taken for one that worked",
+        what="a failed log write or sync counts as successful",
         patch=at_turns.failed_sync_forgotten,
         **_TURNS,
     ),
     "not-claimed": Mutant(
-        what="a log that was recovered is left open for a twin's records",
+        what="a zombie process can still write to a recovered log",
         patch=at_turns.not_claimed,
         **_TURNS,
     ),
     "twins-input-unread": Mutant(
-        what="input that a twin took is not read",
+        what="recovery ignores input that a zombie process accepted before it was fenced",
         patch=at_turns.twins_input_unread,
         **_TURNS,
         workload="orders",
-        # The twin has to wake while its successor starts, between two reads.
+        # The zombie process must wake between two reads of its starting successor.
         faults=tuple(
             Fault(kind="twin", at_ns=(4 + n) * SECOND // 2, for_ns=(60 + 8 * n) * MS, who=f"p{1 + n % 2}")
             for n in range(12)
@@ -879,13 +907,13 @@ MUTANTS: Final[dict[str, Mutant]] = {
         },
     ),
     "own-agents-only": Mutant(
-        what="who has other agents than its program declares does not go on from its log",
+        what="a participant whose agents differ from the declared ones discards its log",
         patch=at_turns.own_agents_only,
         **_TURNS,
         elsewhere=True,
     ),
     "hasty-rollback": Mutant(
-        what="everybody goes back, and who is lost has its log",
+        what="the cluster rolls back although the lost participant may still have its log",
         patch=at_turns.hasty_rollback,
         **_TURNS,
         # p3 joins after the first epoch, and is lost before the second.
@@ -926,15 +954,15 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="shards move in the middle of a step", patch=at_drain.releases_busy_shards, blind=False, workload="routine"
     ),
     "works-on": Mutant(
-        what="agents go on after their participant has asked to leave", patch=at_handovers.works_on, deploys=True
+        what="agents keep running after their participant has asked to leave", patch=at_handovers.works_on, deploys=True
     ),
     "leaves-in-flight": Mutant(
-        what="a participant leaves while messages are on their way to it",
+        what="a participant leaves while messages are in flight to it",
         patch=at_handovers.leaves_in_flight,
         deploys=True,
     ),
     "suspended-unlisted": Mutant(
-        what="later epochs do not name suspended agents", patch=at_handovers.suspended_unlisted, deploys=True
+        what="later manifests omit suspended agents", patch=at_handovers.suspended_unlisted, deploys=True
     ),
     "suspended-forgotten": Mutant(
         what="a rollback forgets suspended agents", patch=at_handovers.suspended_forgotten, deploys=True
@@ -943,7 +971,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="messages of agents that stay suspended are sent", patch=at_handovers.held_sent_twice, **_SHARDS
     ),
     "arrival-unlogged": Mutant(
-        what="the log of turns does not say that agents have come",
+        what="the turn log does not record the arrival of agents",
         patch=at_handovers.arrival_unlogged,
         deploys=True,
         turns=True,
@@ -952,12 +980,14 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="the uploader reports before the store has answered", patch=at_drivers.unheard_report
     ),
     "effects-reversed": Mutant(
-        what="a participant carries out effects from right to left", patch=at_drivers.effects_reversed
+        what="a participant executes state machine effects in reverse order", patch=at_drivers.effects_reversed
     ),
     "orders-reversed": Mutant(
-        what="a coordinator carries out effects from right to left", patch=at_drivers.orders_reversed
+        what="a coordinator executes state machine effects in reverse order", patch=at_drivers.orders_reversed
     ),
-    "replaced-kept": Mutant(what="the hub keeps the older connection of a session", patch=at_drivers.replaced_kept),
+    "replaced-kept": Mutant(
+        what="the coordinator does not close a session's replaced connection", patch=at_drivers.replaced_kept
+    ),
     "store-awaited": Mutant(
         what="the leader waits for ever for a store that hangs",
         patch=at_drivers.store_awaited,
@@ -965,11 +995,11 @@ MUTANTS: Final[dict[str, Mutant]] = {
         world={**_SMALL, "nodes": 2, "coordinators": 1},
     ),
     "timer-kept": Mutant(
-        what="the coordinator's timer is not set anew for an earlier instant",
+        what="the coordinator's timer is not moved to an earlier deadline",
         patch=at_drivers.timer_kept,
     ),
     "timer-unheard": Mutant(
-        what="a participant's timer rings, and its machine is not told",
+        what="a participant's timer fires without notifying its state machine",
         patch=at_drivers.timer_unheard,
         faults=("lose",),
         world={**_SMALL, **_SLOW, "nodes": 2, "coordinators": 1, "broker": True},
@@ -981,7 +1011,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
         world=_SMALL,
     ),
     "lost-unsaid": Mutant(
-        what="the hub does not tell of connections that are lost",
+        what="lost connections are not reported to the leader's state machine",
         patch=at_drivers.lost_unsaid,
         faults=("cut-control",),
         world={**_SMALL, **_SLOW, "nodes": 2, "coordinators": 1},
@@ -991,10 +1021,12 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="a watchdog counts only while its participant is connected", patch=at_busy.needs_connection, blocked=True
     ),
     "busy-newcomer-hurried": Mutant(
-        what="a busy newcomer gets no more time to accept its topology", patch=at_busy.newcomer_hurried, blocked=True
+        what="a blocked participant that is joining gets no extra time to accept the topology",
+        patch=at_busy.newcomer_hurried,
+        blocked=True,
     ),
     "busy-for-ever": Mutant(
-        what="one word of a watchdog keeps the lease for good", patch=at_busy.for_ever, blocked=True
+        what="one watchdog heartbeat extends the lease indefinitely", patch=at_busy.for_ever, blocked=True
     ),
     "change-unheard": Mutant(
         what="the leader ignores reports of changes",
@@ -1014,16 +1046,14 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="the ledger does not keep the reports of a seal", patch=at_reports.dropped_by_seal
     ),
     "never-idle": Mutant(
-        what="a participant does not count anew from its cut",
+        what="a participant does not reset its activity counters at a cut",
         patch=at_policies.never_idle,
         adaptive=True,
     ),
     "impatient": Mutant(
         what="the default policy gives up after three attempts", patch=at_letters.impatient, **_FAILING
     ),
-    "pauses-stay-short": Mutant(
-        what="pauses between attempts do not grow", patch=at_letters.pauses_stay_short, **_FAILING
-    ),
+    "pauses-stay-short": Mutant(what="the retry backoff does not grow", patch=at_letters.pauses_stay_short, **_FAILING),
     "retry-overtaken": Mutant(
         what="a failed message is overtaken by later ones of its sender", patch=at_letters.retry_overtaken, **_FAILING
     ),
@@ -1031,27 +1061,30 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="a dead letter is reported and not kept", patch=at_letters.letter_not_kept, **_FAILING
     ),
     "letters-stale": Mutant(
-        what="an epoch has the dead letters of the epoch before", patch=at_letters.letters_stale, **_FAILING
+        what="an epoch stores the previous epoch's dead letters", patch=at_letters.letters_stale, **_FAILING
     ),
     "letters-not-restored": Mutant(
-        what="a rollback gives no dead letters back", patch=at_letters.letters_not_restored, **_FAILING
+        what="a rollback does not restore dead letters", patch=at_letters.letters_not_restored, **_FAILING
     ),
     "retried-letter-stays": Mutant(
-        what="a dead letter is still there after a decision", patch=at_letters.retried_letter_stays, **_FAILING
+        what="a dead letter remains after it is retried or dropped", patch=at_letters.retried_letter_stays, **_FAILING
     ),
     "decision-durable-at-once": Mutant(
-        what="a retry or drop is called durable before an epoch has it",
+        what="a retry or drop is reported as durable before an epoch has saved it",
         patch=at_letters.decision_durable_at_once,
         **_FAILING,
     ),
     "decision-unlogged": Mutant(
-        what="a drop or resume is not in the log of turns", patch=at_letters.decision_unlogged, **_FAILING, turns=True
+        what="dropping a dead letter or resuming an agent is not logged",
+        patch=at_letters.decision_unlogged,
+        **_FAILING,
+        turns=True,
     ),
     "failed-step-stays": Mutant(
         what="a retry gets the recorded failure of its step", patch=at_letters.failed_step_stays, **_FAILING
     ),
     "finished-steps-anew": Mutant(
-        what="a retry does finished steps again", patch=at_letters.finished_steps_anew, **_FAILING
+        what="a retry repeats finished steps", patch=at_letters.finished_steps_anew, **_FAILING
     ),
     "newest-marked-only": Mutant(
         what="the collector marks only the newest epoch",
@@ -1065,7 +1098,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
         for name, (what, patch, workload) in at_history.BUGS.items()
     },
     "calls-elsewhere-uncounted": Mutant(
-        what="a count of calls stays exact after an agent has left its effect ledger behind",
+        what="a step's execution count is reported as exact after its agent changed effect ledgers",
         patch=at_history.calls_elsewhere_ignored,
         world={"history": True, "own_ledgers": True},
         **_CUT_OFF,
@@ -1079,14 +1112,14 @@ MUTANTS: Final[dict[str, Mutant]] = {
         for name, (what, patch) in at_undo.BUGS.items()
     },
     "history-not-replayed": Mutant(
-        what="a restart from the log loses the records of its turns",
+        what="a restart from the turn log loses the history records in it",
         patch=at_history.log_not_read,
         recovery=True,
         turns=True,
         world={"history": True},
     ),
     "undone-unmarked": Mutant(
-        what="the history takes turns after a cut for part of its epoch",
+        what="the history assigns turns after a cut to that cut's epoch",
         patch=at_history.cut_not_noted,
         recovery=True,
         world={"history": True},
@@ -1104,7 +1137,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
         world={"history": True, "history_refused": True, "nodes": 2, "coordinators": 1, "faults_ns": 1_000_000_000},
     ),
     "steps-expire-at-once": Mutant(
-        what="steps are forgotten that a kept epoch brings back",
+        what="step records expire although a retained epoch could replay them",
         patch=at_retention.steps_expire_at_once,
         blind=False,
         recovery=True,
@@ -1112,14 +1145,14 @@ MUTANTS: Final[dict[str, Mutant]] = {
         collects=True,
     ),
     "call-asked-again": Mutant(
-        what="a turn that runs again sends its requests again", patch=at_calls.asked_again, **_CALLS
+        what="a re-executed turn sends its requests again", patch=at_calls.asked_again, **_CALLS
     ),
-    "call-not-restored": Mutant(what="a rollback gives no open calls back", patch=at_calls.not_restored, **_CALLS),
+    "call-not-restored": Mutant(what="a rollback does not restore open calls", patch=at_calls.not_restored, **_CALLS),
     "call-unlogged": Mutant(
-        what="the log of turns has the request, and not the open call", patch=at_calls.unlogged, **_CALLS, turns=True
+        what="the turn log records a request but not the open call", patch=at_calls.unlogged, **_CALLS, turns=True
     ),
     "answer-in-flight-ignored": Mutant(
-        what="an answer that an epoch had on its way does not reach its call",
+        what="an answer that was in flight at the cut does not reach its call",
         patch=at_calls.answer_in_flight_ignored,
         **_CALLS,
         faults=tuple(Fault(kind="crash", at_ns=at * SECOND, for_ns=50 * MS, who="p1") for at in (3, 7)),
@@ -1136,7 +1169,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="a caller does not learn of a dead letter", patch=at_calls.failure_untold, **_CALLS
     ),
     "objects-equal": Mutant(
-        what="a step takes another turn's result although their objects differ",
+        what="a step reuses another turn's result although they act on different objects",
         patch=one_turn.objects_equal,
         workload="mixed-unchanged",
     ),
@@ -1151,22 +1184,24 @@ MUTANTS: Final[dict[str, Mutant]] = {
         workload="mixed-unchanged",
     ),
     "tidying-unknown": Mutant(
-        what="a cancelled turn that runs again does not know that it has begun to tidy up",
+        what="a re-executed cancelled turn forgets that it had started its cleanup",
         patch=one_turn.tidying_unknown,
         workload="mixed-unchanged",
     ),
     "errors-kept": Mutant(
-        what="a failed attempt keeps the errors on which nothing rests",
+        what="a failed attempt keeps caught errors on which nothing depends",
         patch=one_turn.errors_kept,
         workload="mixed-unchanged",
     ),
     "migrated-first": Mutant(
-        what="logged turns are replayed on state that was migrated before them",
+        what="logged turns are replayed after the state migration instead of before it",
         patch=at_turns.migrated_first,
         workload="mixed",
     ),
     "unfit-is-damaged": Mutant(
-        what="a log that the code does not fit is given up", patch=at_turns.unfit_is_damaged, workload="mixed"
+        what="a log that is incompatible with the code is discarded as corrupt",
+        patch=at_turns.unfit_is_damaged,
+        workload="mixed",
     ),
     "migrations-untried": Mutant(
         what="a host gets shards although its migration raises for all their agents",
@@ -1174,7 +1209,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
         workload="mixed",
     ),
     "failover-needs-code": Mutant(
-        what="a stand-in refuses agents whose class its host lacks",
+        what="a recovery worker rejects agents whose class its host lacks",
         patch=carried.failover_needs_code,
         workload="routine",
         blind=False,
@@ -1198,23 +1233,27 @@ MUTANTS: Final[dict[str, Mutant]] = {
         blind=False,
     ),
     "read-taken-as-input": Mutant(
-        what="a host that is being restored takes a read as input",
+        what="a host that is being restored treats a read-only call as input",
         patch=at_calls.read_taken_as_input,
         workload="mixed-unchanged",
     ),
-    "circle-unseen": Mutant(what="a circle of calls is not found", patch=at_calls.circle_unseen, **_CALLS),
-    "reply-early": Mutant(what="a reply leaves before its turn is durable", patch=at_calls.reply_early, **_CALLS),
+    "circle-unseen": Mutant(what="a cycle of calls is not detected", patch=at_calls.circle_unseen, **_CALLS),
+    "reply-early": Mutant(what="a reply is sent before its turn is durable", patch=at_calls.reply_early, **_CALLS),
     "replies-not-restored": Mutant(
-        what="a rollback gives no replies back", patch=at_calls.replies_not_restored, **_CALLS
+        what="a rollback does not restore replies", patch=at_calls.replies_not_restored, **_CALLS
     ),
     "sleeps-unsaved": Mutant(
-        what="an agent falls asleep as soon as any epoch has it", patch=at_sleep.sleeps_unsaved, **_SLEEP
+        what="an agent falls asleep with unsaved changes", patch=at_sleep.sleeps_unsaved, **_SLEEP
     ),
     "put-away-in-tool": Mutant(
-        what="a turn is put away inside any step", patch=at_waiting.put_away_in_tool, **_WAITERS
+        what="a turn is suspended inside a step that must not be interrupted",
+        patch=at_waiting.put_away_in_tool,
+        **_WAITERS,
     ),
     "answer-overslept": Mutant(
-        what="nobody looks for answers that were given after the epoch", patch=at_waiting.answer_overslept, **_WAITERS
+        what="a sleeping turn misses answers given after the restored epoch",
+        patch=at_waiting.answer_overslept,
+        **_WAITERS,
     ),
     "answer-stays-closed": Mutant(
         what="a sleeping question's entry is not opened again for its answer",
@@ -1222,13 +1261,13 @@ MUTANTS: Final[dict[str, Mutant]] = {
         **_WAITERS,
     ),
     "wait-without-end": Mutant(
-        what="the record does not say when a wait ends", patch=at_waiting.wait_without_end, **_WAITERS
+        what="a sleeping turn's deadline is not saved", patch=at_waiting.wait_without_end, **_WAITERS
     ),
     "wakes-without-journal": Mutant(
-        what="a sleeping turn gets only its message back", patch=at_waiting.wakes_without_journal, **_WAITERS
+        what="a turn wakes without its recorded steps", patch=at_waiting.wakes_without_journal, **_WAITERS
     ),
     "answer-before-journal": Mutant(
-        what="a call's answer is taken while the journal is still in the store",
+        what="a call's answer is consumed before the sleeping turn's steps are loaded",
         patch=at_waiting.answer_before_journal,
         **_WAITERS,
     ),
@@ -1238,61 +1277,68 @@ MUTANTS: Final[dict[str, Mutant]] = {
         **_WAITERS,
     ),
     "old-question-listed": Mutant(
-        what="a file's index counts although a newer file has the agent",
+        what="questions are listed from an outdated record of a sleeping agent",
         patch=at_waiting.old_question_listed,
         **_WAITERS,
     ),
     "schedule-stays": Mutant(
-        what="an agent that comes back keeps the schedules of older code", patch=at_schedules.schedule_stays, **_ROTA
+        what="a restored agent keeps the schedules of older code", patch=at_schedules.schedule_stays, **_ROTA
     ),
     "filed-schedule-stays": Mutant(
-        what="agents in sleeper files are not woken for new schedules", patch=at_schedules.filed_schedule_stays, **_ROTA
+        what="sleeping agents indexed on disk are not woken for new schedules",
+        patch=at_schedules.filed_schedule_stays,
+        **_ROTA,
     ),
     "oversleeps": Mutant(what="no timer wakes an agent", patch=at_sleep.oversleeps, **_SLEEP, world=_SLOW),
     "wakes-without-timers": Mutant(
-        what="an agent gets only its state back", patch=at_sleep.wakes_without_timers, **_SLEEP
+        what="an agent wakes without its timers", patch=at_sleep.wakes_without_timers, **_SLEEP
     ),
     "asleep-with-mail": Mutant(
         what="a restore leaves agents asleep that have messages", patch=at_sleep.asleep_with_mail, **_SLEEP
     ),
     "sleeper-stays": Mutant(
-        what="epochs keep a sleeping agent that is forgotten, or whose shard has left",
+        what="epochs keep a sleeping agent that was deleted or whose shard has moved",
         patch=at_sleep.sleeper_stays,
         **_SLEEP,
     ),
     "filed-without-tombstone": Mutant(
-        what="nothing hides the filed record of a forgotten agent", patch=at_sleep.filed_without_tombstone, **_SLEEP
+        what="a deleted agent's on-disk record gets no tombstone", patch=at_sleep.filed_without_tombstone, **_SLEEP
     ),
     "file-drops-tombstones": Mutant(
-        what="a sleeper file gets no tombstones", patch=at_sleep.file_drops_tombstones, **_SLEEP
+        what="an index file of sleeping agents omits its tombstones", patch=at_sleep.file_drops_tombstones, **_SLEEP
     ),
     "filed-oversleeps": Mutant(
-        what="only one timer of a page wakes its agent", patch=at_sleep.filed_oversleeps, **_SLEEP
+        what="only the first timer of an index page wakes its agent", patch=at_sleep.filed_oversleeps, **_SLEEP
     ),
     "files-keep-shards": Mutant(
-        what="a host keeps the filed agents of shards that have left", patch=at_sleep.files_keep_shards, **_SLEEP
+        what="a host keeps the on-disk records of shards that have moved", patch=at_sleep.files_keep_shards, **_SLEEP
     ),
     "collects-filed": Mutant(
-        what="the collector deletes what filed records name", patch=at_sleep.collects_filed, **_SLEEP, collects=True
+        what="garbage collection deletes the state of sleeping agents indexed on disk",
+        patch=at_sleep.collects_filed,
+        **_SLEEP,
+        collects=True,
     ),
     "forget-unlogged": Mutant(
-        what="the log of turns does not say that an agent is forgotten",
+        what="the turn log does not record an agent's deletion",
         patch=at_sleep.forget_unlogged,
         **_SLEEP,
         turns=True,
     ),
     "forget-drops-mail": Mutant(
-        what="messages behind the last turn go with the agent", patch=at_sleep.forget_drops_mail, **_SLEEP
+        what="messages queued after an agent's last turn are deleted with it",
+        patch=at_sleep.forget_drops_mail,
+        **_SLEEP,
     ),
     "forget-keeps-own": Mutant(
-        what="a forgotten agent's messages to itself begin a new one", patch=at_sleep.forget_keeps_own, **_SLEEP
+        what="a deleted agent's messages to itself recreate it", patch=at_sleep.forget_keeps_own, **_SLEEP
     ),
     "begins-with-old-ids": Mutant(
-        what="the next agent of a name has the message ids of the forgotten one",
+        what="a recreated agent reuses the deleted one's message ids",
         patch=at_sleep.begins_with_old_ids,
         **_SLEEP,
     ),
-    "shard-works-on": Mutant(what="agents of released shards go on", patch=at_shards.works_on, **_SHARDS),
+    "shard-works-on": Mutant(what="agents of released shards keep running", patch=at_shards.works_on, **_SHARDS),
     "shard-not-drained": Mutant(
         what="shards leave while messages still reach them", patch=at_shards.not_drained, **_SHARDS
     ),
@@ -1300,13 +1346,13 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="both hosts send the waiting messages of a shard", patch=at_shards.sent_by_both, **_SHARDS
     ),
     "shard-unlogged": Mutant(
-        what="the log of turns does not say which shards are here", patch=at_shards.unlogged, **_SHARDS, turns=True
+        what="the turn log does not record shard changes", patch=at_shards.unlogged, **_SHARDS, turns=True
     ),
     "shard-never-released": Mutant(
         what="a host that joins gets no shards", patch=at_shards.never_released, **_SHARDS, world=_SLOW
     ),
     "older-copy-unnoticed": Mutant(
-        what="an older copy of a participant's disk is taken for the disk",
+        what="an outdated copy of a participant's disk is accepted as current",
         patch=at_outside.older_copy_unnoticed,
         recovery=True,
         workload="orders",
@@ -1314,22 +1360,24 @@ MUTANTS: Final[dict[str, Mutant]] = {
         faults=tuple(Fault(kind="disk-lost", at_ns=n * SECOND, for_ns=200 * MS, who=f"p{n}", rate=1) for n in (1, 2)),
     ),
     "begins-without-doubt": Mutant(
-        what="an agent that begins again beside another effect ledger repeats its steps",
+        what="an agent that is recreated with another effect ledger repeats its steps",
         patch=at_shards.begins_without_doubt,
         **_SHARDS,
         elsewhere=True,
     ),
     "begins-without-undone": Mutant(
-        what="an agent that begins again does not learn what its undone turns did",
+        what="an agent that is recreated after a rollback ignores the steps of its undone turns",
         patch=at_shards.begins_without_undone,
         **_SHARDS,
     ),
-    "lease-never-ends": Mutant(
-        what="a host that is cut off goes on with its steps", patch=at_leases.never_ends, **_CUT_OFF
+    "lease-never-ends": Mutant(what="a partitioned host's lease never expires", patch=at_leases.never_ends, **_CUT_OFF),
+    "fence-unseen": Mutant(
+        what="a lease is renewed although the store is fenced for a later incarnation",
+        patch=at_leases.fence_unseen,
+        **_CUT_OFF,
     ),
-    "fence-unseen": Mutant(what="a store with a later fence renews a lease", patch=at_leases.fence_unseen, **_CUT_OFF),
     "always-lenient": Mutant(
-        what="steps go on without leader and store, although others take over",
+        what="steps continue without leader or store although takeover is enabled",
         patch=at_leases.always_lenient,
         **_CUT_OFF,
     ),
@@ -1337,7 +1385,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="a new host does not wait for the old one's lease", patch=at_leases.not_outwaited, **_CUT_OFF
     ),
     "vouched-for-ever": Mutant(
-        what="the leader's word to a host that clients reach never runs out",
+        what="the leader's permission for a host to serve clients never expires",
         patch=at_leases.vouched_for_ever,
         **_STRAIGHT,
     ),
@@ -1345,7 +1393,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="a read of the fence confirms requests that came after it", patch=at_leases.old_read_counts, **_STRAIGHT
     ),
     "repeated-under-new-token": Mutant(
-        what="a client makes a new token for each attempt",
+        what="a client generates a new idempotency key for each attempt",
         patch=at_api.new_token,
         faults=(),
         world={**_SMALL, **_API, "nodes": 2},
@@ -1359,31 +1407,31 @@ MUTANTS: Final[dict[str, Mutant]] = {
         **_CALLS,
     ),
     "silent-unnamed": Mutant(
-        what="a view takes a participant that gives no answer for one that has nothing",
+        what="a listing treats an unresponsive participant as having no entries",
         patch=at_api.silent_unnamed,
         faults=(Fault(kind="pause", at_ns=SECOND, for_ns=3 * SECOND, who="p2"),),
         world={**_SMALL, **_API, "nodes": 2, "lease_ns": 1500 * MS},
         **_CALLS,
     ),
     "caught-error-forgotten": Mutant(
-        what="a step whose error was caught is tried anew when the turn runs again",
+        what="replay reruns a step whose error was caught instead of raising that error again",
         patch=at_same_way.errors_forgotten,
         **_SAME_WAY,
     ),
     "ends-as-they-come": Mutant(
-        what="a turn that runs again gets recorded ends in any order", patch=at_same_way.ends_as_they_come, **_SAME_WAY
+        what="replay delivers recorded outcomes in any order", patch=at_same_way.ends_as_they_come, **_SAME_WAY
     ),
     "matched-by-number": Mutant(
-        what="a step is known by its name and its number alone", patch=at_same_way.matched_by_number, **_SAME_WAY
+        what="replay matches steps only by name and start order", patch=at_same_way.matched_by_number, **_SAME_WAY
     ),
     "guessed-place-kept": Mutant(
-        what="a step that is given up keeps the place of another",
+        what="an abandoned step keeps the recorded position of its fallback",
         patch=at_same_way.guessed_place_kept,
         blind=False,
         workload="sooner",
     ),
     "any-pause-ends": Mutant(
-        what="a pause that has lost its race ends while another lane is behind",
+        what="a sleep that lost its race ends during replay while another task catches up",
         patch=at_same_way.any_pause_ends,
         blind=False,
         workload="sooner",
@@ -1393,19 +1441,19 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="changed code may skip the steps of a failed attempt", patch=at_same_way.code_version_ignored, **_SAME_WAY
     ),
     "left-over-ignored": Mutant(
-        what="a new step is done although an old one is left over", patch=at_same_way.left_over_ignored, **_SAME_WAY
+        what="a new step runs although a recorded one is unmatched", patch=at_same_way.left_over_ignored, **_SAME_WAY
     ),
     "question-keeps-token": Mutant(
-        what="an open question with another text keeps its token", patch=at_same_way.question_keeps_token, **_SAME_WAY
+        what="an open question keeps its id when its text changes", patch=at_same_way.question_keeps_token, **_SAME_WAY
     ),
     "new-prompt-diverges": Mutant(
         what="a repeatable step with other arguments parks its turn", patch=at_same_way.new_prompt_diverges, **_SAME_WAY
     ),
     "time-read-anew": Mutant(
-        what="`ctx.now` looks at the clock in each run", patch=at_same_way.time_read_anew, **_SAME_WAY
+        what="`ctx.now` reads the clock again during replay", patch=at_same_way.time_read_anew, **_SAME_WAY
     ),
     "chance-by-attempt": Mutant(
-        what="each attempt has other random numbers and UUIDs", patch=at_same_way.chance_by_attempt, **_SAME_WAY
+        what="each attempt gets different random numbers and UUIDs", patch=at_same_way.chance_by_attempt, **_SAME_WAY
     ),
     "variables-passed-on": Mutant(
         what="context variables of a handler reach later turns", patch=at_same_way.variables_passed_on, **_SAME_WAY
@@ -1417,10 +1465,12 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="a replay of the log does not count a commit", patch=at_long_turns.count_not_replayed, **_LONG_TURNS
     ),
     "lanes-count-on": Mutant(
-        what="lanes do not count from 0 again after a commit", patch=at_long_turns.lanes_count_on, **_LONG_TURNS
+        what="the numbering of child tasks does not restart after a commit",
+        patch=at_long_turns.lanes_count_on,
+        **_LONG_TURNS,
     ),
     "held-list-dropped": Mutant(
-        what="a list that is held across a commit is no state any more",
+        what="a list that is held across a commit is detached from the state",
         patch=at_long_turns.references_dropped,
         **_LONG_TURNS,
     ),
@@ -1433,20 +1483,20 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="a handler that starts again repeats its last commit", patch=at_long_turns.commit_made_again, **_LONG_TURNS
     ),
     "inner-steps-anew": Mutant(
-        what="the steps inside a step have other tokens in each run",
+        what="nested steps get different ids in each execution",
         patch=at_long_turns.inner_steps_anew,
         **_LONG_TURNS,
     ),
     "order-not-replayed": Mutant(
-        what="after a crash, orders to cancel do not enter again", patch=at_cancels.order_not_replayed, **_CANCELS
+        what="cancellation requests are not replayed after a crash", patch=at_cancels.order_not_replayed, **_CANCELS
     ),
     "order-hits-what-runs": Mutant(
-        what="an order to cancel hits whatever turn is current when it enters",
+        what="a cancellation request also cancels whichever turn is current",
         patch=at_cancels.order_hits_what_runs,
         **_CANCELS,
     ),
     "turns-before-orders": Mutant(
-        what="after a rollback, turns begin before the orders to cancel have entered again",
+        what="after a rollback, turns start before cancellation requests are replayed",
         patch=at_cancels.turns_before_orders,
         **_CANCELS,
     ),
@@ -1454,10 +1504,10 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="an epoch forgets which messages are cancelled", patch=at_cancels.mark_not_restored, **_CANCELS
     ),
     "nothing-held-back": Mutant(
-        what="a cancelled turn that runs again begins new steps", patch=at_cancels.nothing_held_back, **_CANCELS
+        what="a re-executed cancelled turn starts new steps", patch=at_cancels.nothing_held_back, **_CANCELS
     ),
     "never-tidied-up": Mutant(
-        what="a cancelled turn that does not run gets no chance to tidy up",
+        what="a cancelled message is dropped without cleanup although its turn has run steps",
         patch=at_cancels.never_tidied_up,
         **_CANCELS,
     ),
@@ -1468,27 +1518,27 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="the questions of a cancelled turn stay open", patch=at_cancels.questions_stay, **_CANCELS
     ),
     "no-catching-up": Mutant(
-        what="a turn is cancelled before its sub-agents have come as far as they had",
+        what="a turn is cancelled before its sub-agents have finished replaying",
         patch=at_cancels.no_catching_up,
         **_SUB_AGENTS,
     ),
     "ended-step-hides-its-steps": Mutant(
-        what="a step whose end a cancelled turn never sees does not catch up",
+        what="a step whose outcome a cancelled turn never saw does not replay its nested steps",
         patch=at_cancels.ended_step_hides_its_steps,
         **_SUB_AGENTS,
     ),
     "released-step-hides-its-steps": Mutant(
-        what="nothing leads through a released step to those inside it",
+        what="after a rollback, the steps nested in a released step are not found",
         patch=at_cancels.released_step_hides_its_steps,
         **_SUB_AGENTS,
     ),
     "steps-begin-beside-the-tidying": Mutant(
-        what="a tool begins to take steps after its turn was cancelled",
+        what="a tool starts its first step after its turn was cancelled",
         patch=at_cancels.steps_begin_beside_the_tidying,
         **_SUB_AGENTS,
     ),
     "steps-outrun-the-cancellation": Mutant(
-        what="a step makes new calls while the cancellation is on its way to it",
+        what="a step makes new calls while its cancellation is pending",
         patch=at_cancels.steps_outrun_the_cancellation,
         **_SUB_AGENTS,
     ),
@@ -1536,10 +1586,12 @@ MUTANTS: Final[dict[str, Mutant]] = {
         **_ANY_ORDER,
     ),
     "known-by-place": Mutant(
-        what="a request takes the record of another input", patch=at_same_way.known_by_place, **_ANY_ORDER
+        what="a request reuses the next record of its task regardless of the input",
+        patch=at_same_way.known_by_place,
+        **_ANY_ORDER,
     ),
     "known-by-input-alone": Mutant(
-        what="a reworded request is new, although a payment rests on it",
+        what="a reworded request counts as new although a payment depends on the old answer",
         patch=at_same_way.known_by_input_alone,
         **_ANY_ORDER,
     ),
@@ -1557,23 +1609,21 @@ MUTANTS: Final[dict[str, Mutant]] = {
         what="a repeatable step whose wait is cancelled is not stopped", patch=at_cancels.model_runs_on, **_CANCELS
     ),
     "stand-in-not-awaited": Mutant(
-        what="a rollback gives a lost host up while another goes on from its log",
+        what="a rollback abandons a lost host while its recovery worker is starting",
         patch=at_stand_ins.not_awaited,
         **_FLEET,
     ),
-    "log-never-read": Mutant(
-        what="no host goes on from the log of a lost one", patch=at_stand_ins.never_ordered, **_FLEET
-    ),
+    "log-never-read": Mutant(what="no host recovers a lost host's log", patch=at_stand_ins.never_ordered, **_FLEET),
     "log-not-begun": Mutant(
-        what="a worker that is lost before its log has begun costs a rollback",
+        what="losing a worker before its log is initialized causes a rollback",
         patch=at_stand_ins.log_not_begun,
         **_ONE_URL,
     ),
     "log-begun-twice": Mutant(
-        what="a stand-in begins a log anew that has turns", patch=at_stand_ins.log_begun_twice, **_ONE_URL
+        what="a recovery worker reinitializes a log that has turns", patch=at_stand_ins.log_begun_twice, **_ONE_URL
     ),
     "writer-unchecked": Mutant(
-        what="a host that was replaced takes a refused commit for made",
+        what="a replaced host treats a rejected commit as successful",
         patch=at_stand_ins.writer_unchecked,
         faults=at_stand_ins.CUT_OFF,
         **_FLEET,
@@ -1591,33 +1641,33 @@ MUTANTS: Final[dict[str, Mutant]] = {
         **_FLEET,
     ),
     "fence-raised-early": Mutant(
-        what="the first host that gets its restore order raises the fence of steps",
+        what="the first host to receive a restore command fences the effect ledger",
         patch=at_stand_ins.fence_raised_early,
         faults=at_stand_ins.RESTORES,
         **_FLEET,
     ),
     "arrival-forgotten": Mutant(
-        what="a host that vanishes just when it gets agents costs a rollback",
+        what="losing a host just as it receives agents causes a rollback",
         patch=at_stand_ins.arrival_forgotten,
         **_FLEET,
     ),
     "gap-unmarked": Mutant(
-        what="`recover` opens no gap, although the database has lost steps",
+        what="`recover` does not record that the database has lost steps",
         patch=at_disasters.gap_unmarked,
         faults=at_disasters.STEPS_LOST,
         **_FLEET,
     ),
     "recover-goes-back": Mutant(
-        what="`recover` gives up logs that are whole",
+        what="`recover` discards intact logs and rolls back",
         patch=at_disasters.logs_given_up,
         faults=at_disasters.WHOLE,
         **_FLEET,
     ),
     "row-lease-unchecked": Mutant(
-        what="the database takes the write of a leader that was replaced", patch=at_election.lease_unchecked, **_ONE_URL
+        what="the database accepts a write from a replaced leader", patch=at_election.lease_unchecked, **_ONE_URL
     ),
     "row-beat-unchecked": Mutant(
-        what="a write of the ledger that is sent again counts again", patch=at_election.beat_unchecked, **_ONE_URL
+        what="a retried ledger write is applied twice", patch=at_election.beat_unchecked, **_ONE_URL
     ),
     "row-refusal-believed": Mutant(
         what="a write of the ledger that was refused counts as confirmed",
@@ -1625,20 +1675,22 @@ MUTANTS: Final[dict[str, Mutant]] = {
         **_ONE_URL,
     ),
     "row-never-lapses": Mutant(
-        what="a leader whose statement hangs goes on leading", patch=at_election.never_lapses, **_ONE_URL
+        what="a leader whose database statement hangs never steps down", patch=at_election.never_lapses, **_ONE_URL
     ),
     "row-taken-early": Mutant(
         what="a follower waits for half of the leader's lease", patch=at_election.taken_early, **_ONE_URL
     ),
     "row-gap-ignored": Mutant(
-        what="a follower that was away skips the deleted entries", patch=at_election.gap_ignored, **_ONE_URL
+        what="a lagging follower skips compacted entries without loading the ledger snapshot",
+        patch=at_election.gap_ignored,
+        **_ONE_URL,
     ),
-    "rows-kept": Mutant(what="a dump of the ledger deletes no entries", patch=at_election.rows_kept, **_ONE_URL),
+    "rows-kept": Mutant(what="a ledger snapshot does not compact old entries", patch=at_election.rows_kept, **_ONE_URL),
     "stays-with-leader": Mutant(
-        what="a worker never turns to a second leader", patch=at_election.stays_with_leader, **_ONE_URL
+        what="a worker never switches to a new leader", patch=at_election.stays_with_leader, **_ONE_URL
     ),
     "outage-unseen": Mutant(
-        what="a database that was away costs the leader's worker its agents",
+        what="a follower mistakes a database outage for a failure of the leader's worker",
         patch=at_stand_ins.outage_unseen,
         **_ONE_URL,
     ),
@@ -1687,7 +1739,7 @@ MUTANTS: Final[dict[str, Mutant]] = {
         blind=False,
     ),
     "undone-release-forgotten": Mutant(
-        what="a held message is handled in part once the rollout is undone",
+        what="after a rollout is reverted, old code handles a message that it can only partly read",
         patch=at_versions.undone_release_forgotten,
         workload="routine",
         blind=False,
@@ -1705,20 +1757,24 @@ MUTANTS: Final[dict[str, Mutant]] = {
         blind=False,
     ),
     "restored-outputs-leave": Mutant(
-        what="outputs that come from an epoch do not wait for the rule", patch=at_rules.restored_outputs_leave, **_RULES
+        what="restored outputs are released without waiting for the rule",
+        patch=at_rules.restored_outputs_leave,
+        **_RULES,
     ),
     "unknown-counts-as-held": Mutant(
-        what="a rule that raises has held", patch=at_rules.unknown_counts_as_held, **_RULES
+        what="a rule that raises counts as passed", patch=at_rules.unknown_counts_as_held, **_RULES
     ),
     "newcomer-not-told": Mutant(
-        what="who registers is not told that a rule holds outputs", patch=at_rules.newcomer_not_told, **_RULES
+        what="a registering participant is not told that a rule gates its outputs",
+        patch=at_rules.newcomer_not_told,
+        **_RULES,
     ),
 }
 """All mutants by name, in the order of the table in ``simulations/mutants/README.md``."""
 
 
 def no_mutant(name: str) -> str:
-    """The sentence for a mutant that there is not, with similar names."""
+    """Return the error message for an unknown mutant, with suggestions."""
     from difflib import get_close_matches
 
     near = ", ".join(get_close_matches(name, MUTANTS, n=3, cutoff=0.0))

@@ -1,7 +1,7 @@
-"""Searches for a seed at which a planted bug is caught, and keeps the table of these seeds.
+"""Finds a seed at which an oracle catches a mutant (a deliberate bug), and maintains the table of those seeds.
 
-The table is in ``simulations/mutants/README.md``. A search begins at the seed that the table has, so it usually takes one run. A change of
-the product may shift the events of that seed. Then the search goes on from seed 0.
+The table is in `simulations/mutants/README.md`. A search starts at the recorded seed, so it usually takes one run. If a
+code change has altered that run, the search continues from seed 0.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from simulations.sweeps.seeds import drawn, run_seed
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-HEAD: Final = "| planted bug | what | caught at seed | by |\n| --- | --- | --- | --- |"
+HEAD: Final = "| mutant | bug | caught at seed | by |\n| --- | --- | --- | --- |"
 TABLE: Final = re.compile(r"(?<=<!-- mutants: begin -->).*(?=<!-- mutants: end -->)", re.DOTALL)
 _ROW: Final = re.compile(r"^\| `(.+?)` \| .* \| (\d+) \| (.+) \|$", re.MULTILINE)
 
 
 class Caught(NamedTuple):
-    """Where a planted bug is caught."""
+    """The seed and invariant that caught a mutant."""
 
     seed: int
     by: str
@@ -32,7 +32,7 @@ class Caught(NamedTuple):
 
 
 def search(name: str, first: int, seeds: int) -> Caught | None:
-    """Run seed `first`, then those from 0 on, until an oracle that is there for this bug catches it; None: not within so many."""
+    """Try `first`, then seeds from 0, until an intended oracle catches the mutant. Return None after `seeds` runs."""
     wanted = MEANT_FOR.get(name, "").split()
     for seed in [first, *(seed for seed in range(seeds) if seed != first)][:seeds]:
         outcome = run_seed(seed, name)
@@ -42,12 +42,12 @@ def search(name: str, first: int, seeds: int) -> Caught | None:
 
 
 def _passes_without(name: str, seed: int) -> bool:
-    """Whether the bug is what fails the run. No sweep runs a world that was made for one bug, so it might fail by itself."""
+    """Whether the run passes without the mutant. No sweep covers a custom configuration, so it might fail by itself."""
     if MUTANTS[name].faults is None and not MUTANTS[name].world and not MUTANTS[name].cut_off:
         return True
-    what = drawn(seed, name)
-    what.options.mutant = ""
-    return run(what).ok
+    spec = drawn(seed, name)
+    spec.options.mutant = ""
+    return run(spec).ok
 
 
 def row(name: str, caught: Caught | None) -> str:
@@ -57,14 +57,14 @@ def row(name: str, caught: Caught | None) -> str:
 
 
 def read_table(page: str) -> dict[str, Caught]:
-    """The planted bugs that the table of a page has as caught."""
+    """Parse the caught mutants from a page's table."""
     rows = _ROW.findall("".join(TABLE.findall(page)))
     return {name: Caught(int(seed), by) for name, seed, by in rows}
 
 
-def with_table(page: str, found: Mapping[str, Caught | None]) -> str:
-    """The page with these rows in its table. The other rows stay."""
-    known = {**read_table(page), **found}
+def with_table(page: str, results: Mapping[str, Caught | None]) -> str:
+    """Return the page with these rows updated and the others unchanged."""
+    known = {**read_table(page), **results}
     rows = "\n".join(row(name, known[name]) for name in MUTANTS if name in known)
     return TABLE.sub(lambda _: f"\n\n{HEAD}\n{rows}\n\n", page)
 
@@ -418,4 +418,4 @@ MEANT_FOR: Final = {
     "unknown-counts-as-held": "I53",
     "newcomer-not-told": "I53",
 }
-"""Planted bug -> the invariants whose oracles are there for it. A run that fails for another reason says nothing of these oracles."""
+"""Mutant -> the invariants that should catch it. A failure for any other reason does not test those oracles."""

@@ -58,21 +58,21 @@ class BusyOracle:
         if now - last < _HEARS_NS < now - since and not any(words in command["cause"] for words in _NOT_BY_TIME):
             raise Violation("I43", f"{leader.name} ends session {key[1]}, despite its watchdog: {command['cause']}")
 
-    def frozen(self, life: ParticipantLife, session: int) -> None:
+    def frozen(self, process: ParticipantLife, session: int) -> None:
         """Start the detection deadline for a blocked process that has just been frozen."""
         leader = self._cluster.log.leader
         if leader is not None and session:
-            self._look(life, session, leader, leader.leads_in, self._cluster.world.now + FOUND_NS)
+            self._look(process, session, leader, leader.leads_in, self._cluster.world.now + FOUND_NS)
 
     def _look(
-        self, life: ParticipantLife, session: int, leader: CoordinatorLife, term: int | None, deadline: int
+        self, process: ParticipantLife, session: int, leader: CoordinatorLife, term: int | None, deadline: int
     ) -> None:
         cluster = self._cluster
         record = leader.ledger.participants.by_session(session)
         still_leading = leader.alive and leader.asleep is None and leader.machine.leading and leader.leads_in == term
         if (leader, session) in self._accused:
             cluster.probes.hit("busy.frozen_found")
-        elif still_leading and life.asleep is not None and record is not None and record.live:
+        elif still_leading and process.asleep is not None and record is not None and record.live:
             if cluster.world.now >= deadline:
-                raise LivenessViolation("I43", f"{leader.name} has not found that {life.name} is frozen")
-            cluster.world.after(_LOOK_NS, self._random, self._look, life, session, leader, term, deadline)
+                raise LivenessViolation("I43", f"{leader.name} has not found that {process.name} is frozen")
+            cluster.world.after(_LOOK_NS, self._random, self._look, process, session, leader, term, deadline)

@@ -55,11 +55,11 @@ class ElectionOracle:
             raise Violation("I81", f"the database keeps {len(log.tables.commands)} entries of the ledger")
 
     @staticmethod
-    def _has_stopped(life: CoordinatorLife, own_term: int | None, term: int) -> None:
-        if life.machine.leading and life.leads_in == own_term:
-            raise Violation("I80", f"{life.name} still leads in term {own_term}, and term {term} has begun")
+    def _has_stopped(process: CoordinatorLife, own_term: int | None, term: int) -> None:
+        if process.machine.leading and process.leads_in == own_term:
+            raise Violation("I80", f"{process.name} still leads in term {own_term}, and term {term} has begun")
 
-    def applies(self, life: CoordinatorLife, entry: str) -> None:
+    def applies(self, process: CoordinatorLife, entry: str) -> None:
         """Check that the entry that a replica applied is the next committed one."""
-        if self._log.entries[life.applied : life.applied + 1] != [entry]:
-            raise Violation("I81", f"{life.name} applied an uncommitted entry at index {life.applied + 1}")
+        if self._log.entries[process.applied : process.applied + 1] != [entry]:
+            raise Violation("I81", f"{process.name} applied an uncommitted entry at index {process.applied + 1}")

@@ -115,36 +115,38 @@ class GhostCut:
         "unrouted",
     )
 
-    def __init__(self, life: GhostLife, at: int, states: dict[str, bytes], mailboxes: dict[str, list[bytes]]) -> None:
+    def __init__(
+        self, process: GhostLife, at: int, states: dict[str, bytes], mailboxes: dict[str, list[bytes]]
+    ) -> None:
         self.at = at
-        self.session = life.session
-        self.line = life.line
-        self.shards = life.shards
-        self.sent = {stream: len(stream.sent) for stream in life.outgoing_ever}
-        self.received = {stream: stream.delivered for stream in life.incoming_ever}
-        self.clock = dict(life.clock)
+        self.session = process.session
+        self.line = process.line
+        self.shards = process.shards
+        self.sent = {stream: len(stream.sent) for stream in process.outgoing_ever}
+        self.received = {stream: stream.delivered for stream in process.incoming_ever}
+        self.clock = dict(process.clock)
         self.states: dict[str, bytes] = states
         self.mailboxes: dict[str, list[bytes]] = mailboxes
         self.failed: dict[str, Failed] = {}
         self.timers: dict[str, dict[bytes, int]] = {}
         """Agent -> its timers (`timers_of`)."""
-        self.unrouted = [data for _, data in life.unrouted]
-        self.topology = life.version
-        self.had = frozenset(life.had)
-        self.since = life.kept
+        self.unrouted = [data for _, data in process.unrouted]
+        self.topology = process.version
+        self.had = frozenset(process.had)
+        self.since = process.kept
         """The newest committed epoch known to the process, on which this snapshot builds, or 0."""
 
 
 class GhostLife:
-    """What the ghost log knows of one process of a participant."""
+    """What the ground truth knows of one process of a participant."""
 
-    def __init__(self, ghost: GhostLog, life: ParticipantLife) -> None:
+    def __init__(self, ghost: GhostLog, process: ParticipantLife) -> None:
         self._ghost = ghost
-        self._life = life
-        self.sleep = GhostSleep(life)
-        self.name = life.name
-        self.number = life.number
-        self.boot_id = life.boot_id
+        self._life = process
+        self.sleep = GhostSleep(process)
+        self.name = process.name
+        self.number = process.number
+        self.boot_id = process.boot_id
         self.session: int = 0
         self.incarnation: int = 0
         """Incarnation that its agents are in, or are being restored for."""
@@ -157,7 +159,7 @@ class GhostLife:
         self.resumed = ""
         """Ticket of the latest command to resume agents here."""
         self._obeyed = 0
-        """Incarnation of its newest restore order."""
+        """Incarnation of its newest restore command."""
         self.shards = NO_SHARDS
         self.is_restored = False
         """Its agents were loaded by a restore."""
@@ -203,13 +205,13 @@ class GhostLife:
         forms = self._life.cluster.workload.forms
         return {host.id: agent_now(host, forms.at_cut(host)) for host in self.sleep.hosts(hosts)}
 
-    def adopt(self, before: GhostLife, moment: Moment) -> None:
+    def adopt(self, before: GhostLife, point: Moment) -> None:
         """Continue from a recovery point of an earlier process in the same lineage."""
         self.incarnation, self.opening, self.kept = before.incarnation, before.opening, before.kept
         self.outgoing_ever, self.incoming_ever = before.outgoing_ever, before.incoming_ever
-        self.unrouted, self.clock, self.had = list(moment.unrouted), moment.clock, set(moment.had)
-        self.is_restored, self.arrived, self.resumed = before.is_restored, moment.arrived, moment.resumed
-        self.shards = moment.shards
+        self.unrouted, self.clock, self.had = list(point.unrouted), point.clock, set(point.had)
+        self.is_restored, self.arrived, self.resumed = before.is_restored, point.arrived, point.resumed
+        self.shards = point.shards
 
     # --- messages -----------------------------------------------------------------------------------------------------
 
@@ -219,8 +221,8 @@ class GhostLife:
             return
         # Copy before changing: earlier messages and recovery points share the old clock.
         clock = self.clock = dict(self.clock)
-        line = self.line
-        clock[line] = clock.get(line, 0) + 1
+        lineage = self.line
+        clock[lineage] = clock.get(lineage, 0) + 1
         routes = self.routes
         happened = self._ghost.happened
         for envelope, data in sends:
@@ -234,7 +236,7 @@ class GhostLife:
             if stream is _NO_WAY:
                 continue
             sent = stream.sent
-            happened("send", line, stream, len(sent), 1)
+            happened("send", lineage, stream, len(sent), 1)
             sent.append(data)
             stream.stamps.append(clock)
         self._ghost.sends += len(sends)
@@ -309,9 +311,9 @@ class GhostLife:
         self._ghost.deliveries += count
         sender_clock = stream.stamps[position + count - 1]
         clock = self.clock = dict(self.clock)
-        for line, moments in sender_clock.items():
-            if clock.get(line, 0) < moments:
-                clock[line] = moments
+        for lineage, moments in sender_clock.items():
+            if clock.get(lineage, 0) < moments:
+                clock[lineage] = moments
         clock[self.line] = clock.get(self.line, 0) + 1
 
     def _explain(self, stream: Stream, received: list[bytes]) -> None:
@@ -460,7 +462,7 @@ class GhostLife:
         if restored:
             self._ghost.rollbacks.begun(self._life)
 
-    # --- the log of turns ---------------------------------------------------------------------------------------------
+    # --- the turn log -------------------------------------------------------------------------------------------------
 
     def will_begin(self) -> None:
         """Capture the initial state of a new lineage, before anything is sent on its channels."""
@@ -528,7 +530,7 @@ class GhostLife:
 
 
 class GhostLog:
-    """The ghost log of one run."""
+    """The ground truth of one run."""
 
     def __init__(self) -> None:
         self.oracles: Oracles
@@ -548,40 +550,40 @@ class GhostLog:
         self.sends = 0
         self.deliveries = 0
 
-    def born(self, life: ParticipantLife) -> GhostLife:
+    def born(self, process: ParticipantLife) -> GhostLife:
         """Create the record of a new process."""
-        return GhostLife(self, life)
+        return GhostLife(self, process)
 
-    def registered(self, life: GhostLife) -> None:
+    def registered(self, process: GhostLife) -> None:
         """Record a process's session and check that it is unique."""
-        if life.session in self.lives:
+        if process.session in self.lives:
             raise Violation(
-                "I24", f"session {life.session} is given to {life.name} and {self.lives[life.session].name}"
+                "I24", f"session {process.session} is given to {process.name} and {self.lives[process.session].name}"
             )
-        self.lives[life.session] = life
+        self.lives[process.session] = process
 
     def stream(self, source: str, source_session: int, target: str, target_session: int, incarnation: int) -> Stream:
         """Return the stream between two sessions, creating it on first use."""
-        line = self.turns.line
-        source_session, target_session = line(source_session, incarnation), line(target_session, incarnation)
+        lineage = self.turns.line
+        source_session, target_session = lineage(source_session, incarnation), lineage(target_session, incarnation)
         key = (incarnation, source_session, target_session)
         stream = self.streams.get(key)
         if stream is None:
             stream = self.streams[key] = Stream(source, source_session, target, target_session, incarnation)
         return stream
 
-    def happened(self, kind: str, line: int, stream: Stream | None, first: int, count: int) -> None:
+    def happened(self, kind: str, lineage: int, stream: Stream | None, first: int, count: int) -> None:
         """Add an event."""
-        self.history.append((kind, line, stream, first, count))
+        self.history.append((kind, lineage, stream, first, count))
         events = self.turns.events
-        events[line] = events.get(line, 0) + 1
+        events[lineage] = events.get(lineage, 0) + 1
 
-    def forget(self, line: int, kept: int) -> None:
+    def forget(self, lineage: int, kept: int) -> None:
         """Discard all but the first `kept` events of a lineage."""
         seen = 0
         remaining = []
         for entry in self.history:
-            if entry[1] == line:
+            if entry[1] == lineage:
                 seen += 1
                 if seen > kept:
                     continue

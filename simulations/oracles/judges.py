@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 
 
 class Oracles:
-    """All judges of one run."""
+    """All oracles for one run."""
 
     def __init__(self, cluster: SimulatedCluster) -> None:
         self._cluster = cluster
@@ -54,7 +54,7 @@ class Oracles:
         self._seen = SeenObjects(self._view)
         self._repeats = Repeats(cluster)
         self.judged = 0
-        """How many manifests were judged."""
+        """How many manifests were checked."""
         self.recorded_messages = 0
         """Total number of in-flight messages in those manifests."""
 

@@ -72,7 +72,7 @@ def demand_all_members(cluster: SimulatedCluster) -> None:
 
 def _demand_hosted(cluster: SimulatedCluster) -> None:
     """L3: every agent that a member's program declares has a host, whether an epoch has it or not."""
-    hosted = {host.id for life in cluster.lives.values() if life.member for host in life.hosts}
+    hosted = {host.id for process in cluster.lives.values() if process.member for host in process.hosts}
     names, left = cluster.workload.names, cluster.placements.have_left()
     for name in sorted(cluster.lives):
         if not cluster.lives[name].member or name in cluster.spares:
@@ -142,7 +142,7 @@ def demand_commits(cluster: SimulatedCluster, count: int) -> None:
 
 
 def _backlog(cluster: SimulatedCluster) -> int:
-    return sum(len(host.unhandled()) for life in cluster.lives.values() for host in life.hosts)
+    return sum(len(host.unhandled()) for process in cluster.lives.values() for host in process.hosts)
 
 
 def demand_quiet(cluster: SimulatedCluster) -> None:
@@ -159,11 +159,12 @@ def demand_quiet(cluster: SimulatedCluster) -> None:
         if backlog < before:
             continue
         busy = {
-            name: (life.machine.outgoing_bytes, life.scheduler.busy) for name, life in sorted(cluster.lives.items())
+            name: (process.machine.outgoing_bytes, process.scheduler.busy)
+            for name, process in sorted(cluster.lives.items())
         }
         raise LivenessViolation("L2", f"messages do not arrive in a healed cluster; (bytes out, busy): {busy}")
-    for life in cluster.lives.values():
-        for stream in life.ghost.incoming.values():
+    for process in cluster.lives.values():
+        for stream in process.ghost.incoming.values():
             if stream.delivered != len(stream.sent):
                 raise LivenessViolation("I6", f"{stream}: {stream.delivered} of {len(stream.sent)} messages arrived")
 
@@ -178,15 +179,15 @@ def commits_at_work(cluster: SimulatedCluster) -> bool:
     if options.recording_bytes_max < RECORDING_ENOUGH or load(options) > LOAD_MAX:
         return False
     waiting = 0
-    for life in cluster.lives.values():
-        behind = sum(len(stream.sent) - stream.delivered for stream in life.ghost.incoming.values())
-        waiting = max(waiting, behind + max((len(host.unhandled()) for host in life.hosts), default=0))
+    for process in cluster.lives.values():
+        behind = sum(len(stream.sent) - stream.delivered for stream in process.ghost.incoming.values())
+        waiting = max(waiting, behind + max((len(host.unhandled()) for host in process.hosts), default=0))
     return captured_ns(options, waiting) <= options.deadline_ns // 2
 
 
 def _queued(cluster: SimulatedCluster) -> int:
-    """Messages that the busiest channel still has to deliver, from the ghost log."""
-    streams = (stream for life in cluster.lives.values() for stream in life.ghost.incoming.values())
+    """Messages that the busiest channel still has to deliver, from the ground truth."""
+    streams = (stream for process in cluster.lives.values() for stream in process.ghost.incoming.values())
     return max((len(stream.sent) - stream.delivered for stream in streams), default=0)
 
 
@@ -196,11 +197,11 @@ def _describe(cluster: SimulatedCluster) -> str:
         return "there is no leader"
     waits = leader.machine.waits_for(leader.now) if leader.machine.leading else "it has not begun to lead"  # type: ignore[arg-type]
     members = {member.id: member.session for member in leader.ledger.state.topology.members}
-    lives = {
-        name: (life.machine.session, life.alive, life.ended, life.dialer.line is not None)
-        for name, life in sorted(cluster.lives.items())
+    processes = {
+        name: (process.machine.session, process.alive, process.ended, process.dialer.line is not None)
+        for name, process in sorted(cluster.lives.items())
     }
     return (
         f"leader {leader.name}: {waits or 'nothing holds it back'}; members {members}; "
-        f"(session, alive, ended, connected) {lives}"
+        f"(session, alive, ended, connected) {processes}"
     )

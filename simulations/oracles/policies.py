@@ -14,12 +14,12 @@ if TYPE_CHECKING:
 def all_is_saved(cluster: SimulatedCluster) -> bool:
     """Whether the newest committed epoch has each agent's state and mailbox as they are now."""
     epoch, forms = cluster.oracles.history.committed, cluster.workload.forms
-    for life in cluster.lives.values():
-        cut = cluster.ghost.cuts.get((life.machine.session, epoch))
+    for process in cluster.lives.values():
+        cut = cluster.ghost.cuts.get((process.machine.session, epoch))
         if cut is None or any(
             cut.states.get(host.id) != forms.at_cut(host)
             or cut.mailboxes[host.id] != [data for _, data in host.unhandled()]
-            for host in life.hosts
+            for host in process.hosts
         ):
             return False
     return True
@@ -52,7 +52,7 @@ def demand_no_epochs(cluster: SimulatedCluster) -> None:
     history, world, options = cluster.oracles.history, cluster.world, cluster.options
 
     def work() -> list[tuple[int, int]]:
-        return [(life.machine.session, life.scheduler.turns) for life in cluster.lives.values()]
+        return [(process.machine.session, process.scheduler.turns) for process in cluster.lives.values()]
 
     before, commits = work(), history.commits
     while history.commits <= commits + 2 + options.max_concurrent:

@@ -61,8 +61,8 @@ class _Asked(NamedTuple):
 class Refusals:
     """Follows the requests to one process of a coordinator."""
 
-    def __init__(self, life: CoordinatorLife) -> None:
-        self._life = life
+    def __init__(self, process: CoordinatorLife) -> None:
+        self._life = process
         self.open: dict[str, _Asked] = {}
         self.proposals: dict[CommandId, object] = {}
         """Commands without a result."""
@@ -81,7 +81,7 @@ class Refusals:
         Raises:
             Violation: I56.
         """
-        life = self._life
+        process = self._life
         self._note(event)
         for effect in effects:
             if type(effect) is Propose:
@@ -94,44 +94,44 @@ class Refusals:
             elif type(effect) is Answer and (asked := self.open.pop(effect.request, None)) and not effect.result["ok"]:
                 code = effect.result["code"]
                 condition = LISTED[type(asked.request)].get(code) or EVERYWHERE.get(code)
-                if condition is None or not condition(Case(life, asked, event)):
+                if condition is None or not condition(Case(process, asked, event)):
                     why = "which is not listed" if condition is None else "whose condition does not hold"
                     raise Violation(
-                        "I56", f"{life.name} refuses {asked.request} with {code}, {why}: {effect.result['sentence']}"
+                        "I56", f"{process.name} refuses {asked.request} with {code}, {why}: {effect.result['sentence']}"
                     )
-                life.cluster.probes.hit(f"refused.{code}")
+                process.cluster.probes.hit(f"refused.{code}")
 
     def _note(self, event: Event) -> None:
-        life = self._life
+        process = self._life
         if type(event) is MessageArrived:
             if type(event.message) is TopologyAccepted:
                 self.accepted[event.connection] = event.message.version
             self.resuming |= type(event.message) is ResumeReady
         elif type(event) is CommandApplied:
-            command, state = self.proposals.pop(event.id, None), life.ledger.state
+            command, state = self.proposals.pop(event.id, None), process.ledger.state
             if self._ended != (ended := state.committed_count + state.aborted_count):
-                self._ended, self.ended_at = ended, life.now
+                self._ended, self.ended_at = ended, process.now
             if isinstance(command, StartCommand) and event.result["ok"]:
                 self.resuming = False
             if isinstance(command, RollbackCommand) and not (command.automatic or event.result["ok"]):
-                life.cluster.probes.hit("operator.overtaken")
+                process.cluster.probes.hit("operator.overtaken")
         elif type(event) is Disconnected:
             self.connections.pop(event.connection, None)
         elif type(event) is BecameLeader:
             self.proposals.clear()
         elif isinstance(event, Request):
-            self.open[event.request] = _Asked(event, life.now, life.ledger.state.term)
+            self.open[event.request] = _Asked(event, process.now, process.ledger.state.term)
 
 
 class Case:
     """The context of one rejection. Its methods evaluate the conditions in `LISTED`."""
 
-    def __init__(self, life: CoordinatorLife, asked: _Asked, event: Event) -> None:
-        self._life, self._seen, self._asked = life, life.refusals, asked
+    def __init__(self, process: CoordinatorLife, asked: _Asked, event: Event) -> None:
+        self._life, self._seen, self._asked = process, process.refusals, asked
         self.event: Event = event
         self.request: Any = asked.request
-        self._cluster, self.ledger = life.cluster, life.ledger
-        self.state: LedgerState = life.ledger.state
+        self._cluster, self.ledger = process.cluster, process.ledger
+        self.state: LedgerState = process.ledger.state
         self.live: list[ParticipantRecord] = [record for record in self.state.participants.values() if record.live]
 
     def does_not_lead(self) -> bool:
@@ -348,7 +348,7 @@ def demand_answers(cluster: SimulatedCluster) -> None:
     """
 
     def unanswered() -> list[Request]:
-        return [pending.request for life in cluster.coordinators() for pending in life.refusals.open.values()]
+        return [pending.request for process in cluster.coordinators() for pending in process.refusals.open.values()]
 
     if unanswered() and not cluster.world.run(cluster.world.now + ANSWER_NS, lambda: not unanswered()):
         raise Violation("I56", f"{unanswered()[0]} is neither done nor refused")

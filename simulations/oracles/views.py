@@ -43,7 +43,7 @@ class ViewJudge:
 
     def _known_to_all(self) -> set[tuple[str, int]]:
         """Return the sessions that every coordinator considers live."""
-        ledgers = [life.ledger for life in self._cluster.log.lives.values()]
+        ledgers = [process.ledger for process in self._cluster.log.lives.values()]
         known = [
             {(record.id, record.session) for record in ledger.participants.all() if record.live} for ledger in ledgers
         ]
@@ -90,8 +90,8 @@ class ViewJudge:
     def members(self, response: Document) -> None:
         """Each session was given to the participant that is named with it."""
         for row in response.get("members") or response.get("participants") or ():
-            life = self._cluster.ghost.lives.get(row["session"])  # None: it has not heard of its session
-            self._expect(life is None or life.name == row["id"], f"session {row['session']} is not {row['id']}'s")
+            process = self._cluster.ghost.lives.get(row["session"])  # None: it has not heard of its session
+            self._expect(process is None or process.name == row["id"], f"session {row['session']} is not {row['id']}'s")
 
     def events(self, events: list[Document]) -> None:
         """Check that sequence numbers increase and that commits are reported once and in order."""
@@ -133,14 +133,14 @@ class ViewJudge:
                 )
 
     def verified(self, response: Document) -> None:
-        """In a healed world, an epoch verifies unless something in the store was damaged."""
+        """Once the faults have ended, an epoch verifies unless something in the store was damaged."""
         if self._cluster.healing and not self._cluster.store.spoiled.meant and self._committed:
             self._expect(response["ok"], f"nothing is damaged, and it finds {response['findings']}")
 
     # --- of the participants ------------------------------------------------------------------------------------------
 
     def listing(self, response: Document) -> None:
-        """Check that every live participant was queried, and that those that have not run since are listed as silent."""
+        """Check that all live participants were queried, and that any that has not run since is listed as silent."""
         missed = {name for name, _ in self._sessions & self._known_to_all()}.difference(response["asked"])
         self._expect(not missed, f"{sorted(missed)} were not asked")
         silent, steps = {entry["participant"] for entry in response["unanswered"]}, self._steps_now()

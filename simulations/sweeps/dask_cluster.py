@@ -1,9 +1,9 @@
 """Runs seeds on a Dask cluster (``cleancut simulate sweep --dask URL``), if one machine is not enough.
 
-A seed gives the same run only with the same code. So each worker is asked for its build, at first and again with each seed
-(workers come and go), and one with another build ends the sweep. Only this module imports Dask.
+A seed gives the same run only with the same code. So each worker is asked for its build, at first and again with each
+seed (workers come and go), and one with another build ends the sweep. Only this module imports Dask.
 
-A worker process runs one seed at a time, however many threads it has: a planted bug changes the code for all threads, and an
+A worker process runs one seed at a time, however many threads it has: a mutant changes the code for all threads, and an
 interpreter runs only one of them at a time. So start workers with ``dask worker --nworkers N --nthreads 1``.
 """
 
@@ -60,7 +60,7 @@ def run_on_dask(
     Args:
         seeds: Gives the next seed when the cluster can take one.
         url: The scheduler's address, such as ``tcp://10.0.0.7:8786``.
-        mutant: A planted bug.
+        mutant: A mutant.
         run_one: Runs one seed. If its workers die, an `Outcome` says so.
 
     Raises:
@@ -208,7 +208,8 @@ class _Sweep(Generic[_Result]):
             if version_or_error != python_version():
                 raise Failure(
                     Exit.REFUSED,
-                    f"the Dask worker {address} runs Python {version_or_error}, and this is {python_version()}: results might differ",
+                    f"the Dask worker {address} runs Python {version_or_error}, "
+                    f"and this is {python_version()}: results might differ",
                     "use the same version there",
                 )
         self._window = AHEAD * max(1, sum(self._client.nthreads().values()))
@@ -240,6 +241,7 @@ class _Sweep(Generic[_Result]):
         problem = f"runs another build of Cleancut ({build})" if build else f"has no Cleancut ({reason})"
         return Failure(
             Exit.REFUSED,
-            f"{worker} {problem}; this is {__version__}, build {self._build}: the same seed would produce a different run",
+            f"{worker} {problem}; this is {__version__}, build {self._build}: "
+            "the same seed would produce a different run",
             "install the same commit on that worker",
         )

@@ -1,7 +1,8 @@
 """Runs seeds on this machine's cores, in processes that each run one seed after the other.
 
-The standard library's pool breaks when one of its processes dies, and does not say which task was the cause. Here each process has
-a pipe and at most one seed. When the pipe ends, the seed is reported, and a new process takes the dead one's place.
+The standard library's pool breaks when one of its processes dies, and does not say which task was the cause. Here each
+process has a pipe and at most one seed. When the pipe ends, the seed is reported, and a new process takes the dead
+one's place.
 """
 
 from __future__ import annotations
@@ -61,7 +62,7 @@ def run_here(
     Args:
         seeds: Consumed as processes become free. Running seeds still finish after it is exhausted.
         jobs: Number of processes.
-        mutant: A planted bug.
+        mutant: A mutant.
         run_one: Runs one seed. If its process dies, an `Outcome` says so.
 
     Raises:

@@ -22,13 +22,13 @@ _TEXT_MAX: Final = 300
 
 
 class Shown:
-    """Writes the progress of a sweep to the error stream."""
+    """Writes the progress of a sweep to stderr."""
 
     def __init__(self, totals: Totals, planned: int, *, silent: bool) -> None:
         """Start the clock and, on a terminal, the progress bar.
 
         Args:
-            totals: The sums, which the sweep updates.
+            totals: The totals, which the sweep updates.
             planned: Number of seeds.
             silent: Write nothing.
         """

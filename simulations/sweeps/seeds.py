@@ -62,7 +62,7 @@ _DRAWS: Final[dict[str, Callable[[int], Run]]] = {
 
 @dataclass(kw_only=True)
 class Totals:
-    """Sums over many runs."""
+    """Totals over many runs."""
 
     seeds: int = 0
     events: int = 0

@@ -1,8 +1,9 @@
 """Minimizes a failing run's faults and cluster, keeping only variants that break the same invariant.
 
-Faults are removed by delta debugging (Zeller's ddmin over the list), first whole kinds, then single faults. Then the number of
-participants, the length, the overlap and similar options are lowered one by one. Each trial is a whole run, so their number is
-limited. Every smaller run is handed to the caller at once, so that an interrupted shrinking has a result, too.
+Faults are removed by delta debugging (Zeller's ddmin over the list), first whole kinds, then single faults. Then the
+number of participants, the length, the overlap and similar options are lowered one by one. Each trial is a whole run,
+so their number is limited. Every smaller run is handed to the caller at once, so that an interrupted shrinking has a
+result, too.
 """
 
 from __future__ import annotations
@@ -82,7 +83,7 @@ class Shrinker:
         try:
             check_run(trial)
         except ValueError:
-            return False  # a fault names a participant that this world does not have
+            return False  # a fault names a participant that this cluster does not have
         outcome = self.attempt(trial)
         if outcome is None or (outcome.kind, outcome.invariant) != (self.outcome.kind, self.outcome.invariant):
             return False

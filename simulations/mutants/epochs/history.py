@@ -1,4 +1,4 @@
-"""Planted bugs of the history of turns."""
+"""Mutants of the stored turn history, which users query for past turns, steps and tasks."""
 
 from __future__ import annotations
 
@@ -18,25 +18,25 @@ if TYPE_CHECKING:
 
 
 def log_not_read(patcher: Patcher) -> None:
-    """A process that goes on from a log does not take up the records in it."""
+    """A restart from the turn log loses the history records in it."""
     patcher.method(turn_log, "history_in", lambda _: lambda _batches, _after=0: iter(()))
 
 
 def cut_not_noted(patcher: Patcher) -> None:
-    """Turns after a cut count as part of its epoch."""
+    """The history assigns turns after a cut to that cut's epoch."""
 
     def make(cut):  # type: ignore[no-untyped-def]  # noqa: ANN001, ANN202 - a method
-        def planted(self: Recorder, epoch: int) -> None:
+        def mutated(self: Recorder, epoch: int) -> None:
             cut(self, epoch)
             self._after = epoch - 1
 
-        return planted
+        return mutated
 
     patcher.method(Recorder, "cut", make)
 
 
 def awaited_for_ever(patcher: Patcher) -> None:
-    """An epoch waits for its history for as long as it lasts."""
+    """No epoch commits while the store refuses the history."""
 
     async def planted(self: Recorder, epoch: int, _give_up: Callable[[], int]) -> None:
         await self._comes(self._cuts.get(epoch, (0, 0)), 3600)
@@ -50,7 +50,7 @@ def gap_untold(patcher: Patcher) -> None:
 
 
 def calls_elsewhere_ignored(patcher: Patcher) -> None:
-    """The effect ledger at hand is believed to know of all calls."""
+    """A step's execution count is reported as exact after its agent changed effect ledgers."""
     patcher.method(Facts, "may_lack_calls", lambda _: lambda _self: False)
 
 
@@ -91,11 +91,11 @@ BUGS = {
         "same-way",
     ),
     "calls-before-a-crash-uncounted": (
-        "a count of calls stays exact after a crash",
+        "a step's execution count is still reported as exact after a crash",
         _earlier_claim_ignored,
         "same-way",
     ),
-    "waiting-task-unlisted": ("a turn that waits for a person leaves no note", _wait_not_noted, "waiters"),
+    "waiting-task-unlisted": ("a turn that waits for a user is not recorded as waiting", _wait_not_noted, "waiters"),
     "answered-task-still-listed": ("a task stays waiting if its end is in another block", _waits_for_ever, "waiters"),
 }
-"""Of what records say. Each has its words, its patch, and the workload that shows it."""
+"""Mutant name -> (description, patch, workload that exposes it)."""

@@ -1,4 +1,4 @@
-"""Planted bugs in restores that leave input out. The workload `left-out` finds them."""
+"""Mutants of restores that skip input instead of replaying it. The `left-out` workload catches them."""
 
 from __future__ import annotations
 
@@ -20,7 +20,11 @@ def _forgotten(patcher: Patcher) -> None:
     patcher.method(
         Rollbacks,
         "_left_out_after",
-        lambda after: lambda self, order: tuple(x for x in after(self, order) if x.incarnation == order.incarnation),
+        lambda after: (
+            lambda self, command: tuple(
+                rule for rule in after(self, command) if rule.incarnation == command.incarnation
+            )
+        ),
     )
 
 
@@ -51,11 +55,11 @@ def _still_asks(patcher: Patcher) -> None:
 
 
 BUGS = {
-    "left-out-still-asks": ("the questions of an input that is left out stay open", _still_asks),
-    "left-out-comes-back": ("the next rollback forgets what was left out", _forgotten),
-    "earlier-input-left-out": ("a restore to an older epoch leaves out the input between the two", _without_cut),
-    "new-input-left-out": ("input that comes after the restore is left out, too", _without_end),
-    "leaving-out-joins-a-restore": ("the order joins a running restore that leaves nothing out", _joins_another),
-    "left-out-untold": ("a caller does not hear that its input was left out", _untold),
+    "left-out-still-asks": ("the questions of a skipped input stay open", _still_asks),
+    "left-out-comes-back": ("the next rollback replays skipped input", _forgotten),
+    "earlier-input-left-out": ("a restore to an older epoch also skips the input between the two epochs", _without_cut),
+    "new-input-left-out": ("input that arrives after the restore is also skipped", _without_end),
+    "leaving-out-joins-a-restore": ("the request is merged into a running restore that skips nothing", _joins_another),
+    "left-out-untold": ("a caller is not told that its input was skipped", _untold),
 }
-"""Each has its words and its patch."""
+"""Mutant name -> (description, patch)."""

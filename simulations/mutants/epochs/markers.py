@@ -1,4 +1,8 @@
-"""Planted bugs in deferred markers (`protocol.snapshot.idle_channels`)."""
+"""Mutants of deferred markers (`protocol.snapshot.idle_channels`).
+
+A channel with nothing unacknowledged is idle. Its snapshot marker is sent only if another message follows during the
+epoch; otherwise the leader tells the receiver not to wait for it.
+"""
 
 from __future__ import annotations
 
@@ -15,33 +19,33 @@ if TYPE_CHECKING:
 
 
 def always_idle(patcher: Patcher) -> None:
-    """Acknowledgements are not looked at."""
+    """A channel with unacknowledged messages counts as idle."""
     patcher.method(ChannelPositions, "in_use", lambda _: lambda self: frozenset())
 
 
 def never_ahead(patcher: Patcher) -> None:
-    """A message leaves without the deferred marker."""
+    """A message is sent without the deferred marker."""
     patcher.method(Cuts, "_mark_ahead", lambda _: lambda self, now, peer, out: None)
 
 
 def idle_is_empty(patcher: Patcher) -> None:
-    """What was recorded on an idle channel is dropped."""
+    """Messages recorded on an idle channel are dropped."""
     patcher.method(
         SnapshotMachine,
         "_channels_idle",
-        lambda idle: lambda *given: tuple(each for each in idle(*given) if not isinstance(each, ChannelClosed)),
+        lambda idle: lambda *args: tuple(effect for effect in idle(*args) if not isinstance(effect, ChannelClosed)),
     )
 
 
 def word_early(patcher: Patcher) -> None:
-    """The leader answers when the first member has told."""
+    """Channels are declared idle before all members have taken their cut."""
 
     def make(tell: Any) -> Any:  # noqa: ANN401 - the patched method
-        def hasty(self: MarkedChannels, member: str, targets: Any) -> Any:  # noqa: ANN401 - as the method
+        def mutated(self: MarkedChannels, member: str, targets: Any) -> Any:  # noqa: ANN401 - mirrors the patched method
             self._untold &= {member}
             return tell(self, member, targets)
 
-        return hasty
+        return mutated
 
     patcher.method(MarkedChannels, "tell", make)
 
@@ -49,10 +53,10 @@ def word_early(patcher: Patcher) -> None:
 def overlap_forgets(patcher: Patcher) -> None:
     """A new epoch drops the deferred markers of the one before."""
     patcher.method(
-        SnapshotMachine, "_defer", lambda defer: lambda self, *given: self._deferred.clear() or defer(self, *given)
+        SnapshotMachine, "_defer", lambda defer: lambda self, *args: self._deferred.clear() or defer(self, *args)
     )
 
 
 def unlogged(patcher: Patcher) -> None:
-    """The log of turns gives a message the number of the marker ahead of it."""
+    """The turn log gives a message the number of the marker ahead of it."""
     patcher.method(Router, "mark_ahead", lambda _: lambda self, deliveries, out: None)

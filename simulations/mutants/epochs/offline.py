@@ -1,4 +1,4 @@
-"""Planted bugs of the tools that work on a store offline, one for each judge in `simulations.oracles.stored.offline`."""
+"""Mutants of the offline store tools, one for each check in `simulations.oracles.stored.offline`."""
 
 from __future__ import annotations
 
@@ -37,7 +37,9 @@ def _rows(patcher: Patcher) -> None:
 def _pages(patcher: Patcher) -> None:
     from protocol.offline import state_pages
 
-    patcher.method(state_pages, "nsmallest", lambda first: lambda count, *more, **how: first(count - 1, *more, **how))
+    patcher.method(
+        state_pages, "nsmallest", lambda first: lambda count, *args, **kwargs: first(count - 1, *args, **kwargs)
+    )
 
 
 def _diff(patcher: Patcher) -> None:
@@ -75,7 +77,7 @@ def _repair(patcher: Patcher) -> None:
 
 
 class _Equal(str):
-    """A digest that fits each name."""
+    """A digest that compares equal to everything."""
 
     __slots__ = ()
     __hash__ = str.__hash__
@@ -103,12 +105,12 @@ BUGS: Final[dict[str, tuple[str, Callable[[Patcher], None]]]] = {
     "export-drops-chunks": ("an archive has one chunk of each pack", _export),
     "rows-keep-removed": ("the rows of an epoch have keys that were removed", _rows),
     "pages-end-early": ("a page of a map does not say that more follows", _pages),
-    "diff-only-types": ("a diff takes values of one type for equal", _diff),
-    "follow-only-new": ("a follower tells only of agents that are new", _follow),
-    "times-oldest-first": ("a time names the oldest epoch before it", _times),
+    "diff-only-types": ("a diff treats all values of one type as equal", _diff),
+    "follow-only-new": ("a follower reports only new agents", _follow),
+    "times-oldest-first": ("a lookup by time returns the oldest epoch before it", _times),
     "usage-no-orphan-packs": ("packs that no epoch names are not counted as orphans", _usage),
-    "repair-believes-target": ("a repair takes damaged local snapshots for whole", _repair),
-    "recover-without-leap": ("a ledger that is made anew goes on from the numbers that the store shows", _recover),
-    "encrypt-keeps-old-key": ("a rotation passes over objects that have the old key", _encrypt),
+    "repair-believes-target": ("a repair treats corrupt local snapshots as intact", _repair),
+    "recover-without-leap": ("a rebuilt ledger reuses numbers that never reached the store", _recover),
+    "encrypt-keeps-old-key": ("a key rotation skips objects that have the old key", _encrypt),
 }
-"""Name, which begins with that of the tool -> the bug in words, and its patch."""
+"""Mutant name (prefixed with the tool's name) -> (description, patch)."""

@@ -1,4 +1,4 @@
-"""Planted bugs in the policies that leave out epochs."""
+"""Mutants of the policies that skip epochs while nothing changes."""
 
 from __future__ import annotations
 
@@ -26,5 +26,5 @@ def change_unheard(patcher: Patcher) -> None:
 
 
 def never_idle(patcher: Patcher) -> None:
-    """A participant does not count anew from its cut."""
+    """A participant does not reset its activity counters at a cut."""
     patcher.method(ActivityMeter, "cut", lambda _: lambda self, epoch, counts: None)

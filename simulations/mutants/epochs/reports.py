@@ -1,4 +1,7 @@
-"""Planted bugs in the way of reports into the ledger."""
+"""Mutants of how the leader batches participants' snapshot reports into the ledger.
+
+Reports normally wait for the seal, the ledger entry that fixes an epoch's manifest.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ def lost_in_abort(patcher: Patcher) -> None:
 
 
 def dropped_by_seal(patcher: Patcher) -> None:
-    """The ledger counts the reports of a seal, and does not keep them."""
+    """The ledger does not keep the reports of a seal."""
     patcher.method(
         LedgerEpochs,
         "_report",

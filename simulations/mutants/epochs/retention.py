@@ -1,4 +1,4 @@
-"""Planted bugs of retention that need real participants. The collector's own are in `simulations.components.retention.bugs`."""
+"""Mutants of epoch retention that need real participants. `simulations.components.retention.bugs` has the others."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def newest_marked_only(patcher: Patcher) -> None:
 
 
 def steps_expire_at_once(patcher: Patcher) -> None:
-    """Steps are forgotten whatever the horizon is."""
+    """Step records expire although a retained epoch could replay them."""
     from participant.runtime.execution.steps.runner import StepRunner
 
-    patcher.method(StepRunner, "expire", lambda expire: lambda self, oldest, **how: expire(self, 1 << 40, **how))
+    patcher.method(StepRunner, "expire", lambda expire: lambda self, oldest, **kwargs: expire(self, 1 << 40, **kwargs))

@@ -1,4 +1,4 @@
-"""Planted bugs in holding outputs for a rule. The workload `rules` finds them."""
+"""Mutants of output gating: outputs wait until a user's rule passes on an epoch. The `rules` workload catches them."""
 
 from __future__ import annotations
 
@@ -11,24 +11,24 @@ if TYPE_CHECKING:
 
 
 def restored_outputs_leave(patcher: Patcher) -> None:
-    """Outputs that come from an epoch leave at once, as they do without rules."""
+    """Restored outputs are released without waiting for the rule."""
     from participant.machine.outbox import Outbox, OutputsRestored
 
     def make(step: Any) -> Any:  # noqa: ANN401 - the patched method
-        def hasty(self: Any, event: Any, now: int) -> Any:  # noqa: ANN401 - as the method
+        def mutated(self: Any, event: Any, now: int) -> Any:  # noqa: ANN401 - mirrors the patched method
             clearance, restored = self._clearance, isinstance(event, OutputsRestored)
             self._clearance = None if restored else clearance
             effects = step(self, event, now)
             self._clearance = clearance if restored else self._clearance
             return effects
 
-        return hasty
+        return mutated
 
     patcher.method(Outbox, "step", make)
 
 
 def unknown_counts_as_held(patcher: Patcher) -> None:
-    """A rule that raises has held."""
+    """A rule that raises counts as passed."""
     from coordinator.ledger.rules import Rules
 
     def lenient(command: Any) -> Any:  # noqa: ANN401 - a verdict
@@ -38,11 +38,11 @@ def unknown_counts_as_held(patcher: Patcher) -> None:
 
 
 def newcomer_not_told(patcher: Patcher) -> None:
-    """Who registers with a new leader, or after a restart, is not told that a rule holds outputs."""
+    """A registering participant is not told that a rule gates its outputs."""
     from coordinator.leader.context import LeaderContext
     from protocol.control.messages import Registered
 
-    def bare(message: Any) -> Any:  # noqa: ANN401 - any order
+    def bare(message: Any) -> Any:  # noqa: ANN401 - any command
         return replace(message, clearance=None) if isinstance(message, Registered) else message
 
     patcher.method(

@@ -1,6 +1,4 @@
-"""Planted bugs in channels, cuts and the leader's work on epochs."""
-
-# ruff: noqa: D103 - `simulations.mutants.catalog.MUTANTS` says what each one does
+"""Mutants of channels, the Chandy-Lamport algorithm, state capture and the leader's epoch protocol."""
 
 from __future__ import annotations
 
@@ -15,13 +13,14 @@ from simulations.world.patcher import Patcher
 
 
 def late_marker(patcher: Patcher) -> None:
+    """A message overtakes the marker."""
     from protocol.channels.fifo import SendingEnd
     from protocol.channels.items import KIND_MARKER
 
     def make(put: Any) -> Any:  # noqa: ANN401 - the patched method
         held: dict[int, list[bytes]] = {}
 
-        def late(self: SendingEnd, items: Any) -> None:  # noqa: ANN401 - as the method
+        def late(self: SendingEnd, items: Any) -> None:  # noqa: ANN401 - mirrors the patched method
             if len(items) == 1 and items[0][0] == KIND_MARKER and id(self) not in held:
                 held[id(self)] = list(items)
                 return
@@ -35,10 +34,11 @@ def late_marker(patcher: Patcher) -> None:
 
 
 def no_fifo(patcher: Patcher) -> None:
+    """A frame after a sequence gap is accepted as the next one."""
     from protocol.channels.fifo import ReceivingEnd
 
     def make(accept: Any) -> Any:  # noqa: ANN401 - the patched method
-        def out_of_order(self: ReceivingEnd, first_seq: int, items: list[bytes]) -> Any:  # noqa: ANN401 - as the method
+        def out_of_order(self: ReceivingEnd, first_seq: int, items: list[bytes]) -> Any:  # noqa: ANN401 - mirrors the patched method
             if first_seq > self._accepted + 1:
                 first_seq = self._accepted + 1
             return accept(self, first_seq, items)
@@ -49,10 +49,11 @@ def no_fifo(patcher: Patcher) -> None:
 
 
 def repeats(patcher: Patcher) -> None:
+    """A duplicate frame is delivered again."""
     from protocol.channels.fifo import ReceivingEnd
 
     def make(accept: Any) -> Any:  # noqa: ANN401 - the patched method
-        def twice(self: ReceivingEnd, first_seq: int, items: list[bytes]) -> Any:  # noqa: ANN401 - as the method
+        def twice(self: ReceivingEnd, first_seq: int, items: list[bytes]) -> Any:  # noqa: ANN401 - mirrors the patched method
             if first_seq <= self._accepted:
                 first_seq = self._accepted + 1
             return accept(self, first_seq, items)
@@ -63,6 +64,7 @@ def repeats(patcher: Patcher) -> None:
 
 
 def early_ack(patcher: Patcher) -> None:
+    """Out-of-order frames are acknowledged before they are delivered."""
     from protocol.channels.fifo import ReceivingEnd
 
     def make(_: Any) -> Any:  # noqa: ANN401 - the patched method
@@ -77,6 +79,7 @@ def early_ack(patcher: Patcher) -> None:
 
 
 def no_resend(patcher: Patcher) -> None:
+    """Lost frames are not resent."""
     from protocol.channels.fifo import SendingEnd
 
     patcher.method(SendingEnd, "reconnected", lambda _: lambda self, now: None)
@@ -84,10 +87,11 @@ def no_resend(patcher: Patcher) -> None:
 
 
 def old_session(patcher: Patcher) -> None:
+    """Frames from a peer's previous session are accepted."""
     from participant.machine.machine import ParticipantMachine
 
     def make(step: Any) -> Any:  # noqa: ANN401 - the patched method
-        def lenient(self: Any, event: Any, now: Any) -> Any:  # noqa: ANN401 - as the method
+        def lenient(self: Any, event: Any, now: Any) -> Any:  # noqa: ANN401 - mirrors the patched method
             header = getattr(event, "header", None)
             peer = self._streams.peers.get(header.source) if header is not None else None
             if header is not None and peer is not None and header.target_session == self.session:
@@ -105,10 +109,11 @@ def old_session(patcher: Patcher) -> None:
 
 
 def early_report(patcher: Patcher) -> None:
+    """A snapshot is reported before the last marker arrives."""
     from protocol.snapshot.chandy_lamport import ChannelClosed, SnapshotMachine
 
     def make(close: Any) -> Any:  # noqa: ANN401 - the patched method
-        def greedy(self: SnapshotMachine, part: Any, channel: Any, closed_at: int) -> Any:  # noqa: ANN401 - as the method
+        def mutated(self: SnapshotMachine, part: Any, channel: Any, closed_at: int) -> Any:  # noqa: ANN401 - mirrors the patched method
             early: list[Any] = []
             for other, recording in list(part.open.items()):
                 if other != channel and recording is not None and recording.items:
@@ -126,16 +131,17 @@ def early_report(patcher: Patcher) -> None:
                     )
             return [*early, *close(self, part, channel, closed_at)]
 
-        return greedy
+        return mutated
 
     patcher.method(SnapshotMachine, "_close", make)
 
 
 def stale_marker(patcher: Patcher) -> None:
+    """The marker of an ended epoch counts for an open one."""
     from protocol.snapshot.chandy_lamport import SnapshotMachine
 
     def make(received: Any) -> Any:  # noqa: ANN401 - the patched method
-        def lenient(self: SnapshotMachine, event: Any) -> Any:  # noqa: ANN401 - as the method
+        def lenient(self: SnapshotMachine, event: Any) -> Any:  # noqa: ANN401 - mirrors the patched method
             if event.epoch not in self._parts and not self.is_new(event.epoch) and self._parts:
                 event = msgspec.structs.replace(event, epoch=min(self._parts))
             return received(self, event)
@@ -146,29 +152,31 @@ def stale_marker(patcher: Patcher) -> None:
 
 
 def newest_only(patcher: Patcher) -> None:
+    """When epochs overlap, only the newest records messages correctly."""
     from protocol.snapshot.chandy_lamport import SnapshotMachine
 
     def make(record: Any) -> Any:  # noqa: ANN401 - the patched method
-        def narrow(self: SnapshotMachine, recordings: Any, first: int, items: Any) -> Any:  # noqa: ANN401 - as the method
+        def mutated(self: SnapshotMachine, recordings: Any, first: int, items: Any) -> Any:  # noqa: ANN401 - mirrors the patched method
             newest = max(recordings, key=lambda recording: recording.part.epoch)
             for recording in recordings:
                 if recording is not newest and recording.items:
                     # The number of messages stays right: an earlier message replaces the missing one.
                     recording.items.extend([recording.items[0]] * len(items))
                     recording.next = first + len(items)
-            kept = [each for each in recordings if each is newest or not each.items]
+            kept = [recording for recording in recordings if recording is newest or not recording.items]
             return record(self, kept, first, items)
 
-        return narrow
+        return mutated
 
     patcher.method(SnapshotMachine, "_record", make)
 
 
 def first_marker_recorded(patcher: Patcher) -> None:
+    """The last message of a batch is recorded as the one before."""
     from protocol.snapshot.chandy_lamport import SnapshotMachine
 
     def make(items_received: Any) -> Any:  # noqa: ANN401 - the patched method
-        def forgetful(self: SnapshotMachine, event: Any) -> Any:  # noqa: ANN401 - as the method
+        def forgetful(self: SnapshotMachine, event: Any) -> Any:  # noqa: ANN401 - mirrors the patched method
             if len(event.items) > 1:
                 # The last message of every batch is recorded as the one before it.
                 event = msgspec.structs.replace(event, items=[*event.items[:-1], event.items[-2]])
@@ -183,6 +191,7 @@ def first_marker_recorded(patcher: Patcher) -> None:
 
 
 def live_state(patcher: Patcher) -> None:
+    """The epoch holds the state when it was encoded, not at the cut."""
     from participant.state.history import Cell
 
     def make(_: Any) -> Any:  # noqa: ANN401 - the patched method
@@ -198,12 +207,13 @@ def live_state(patcher: Patcher) -> None:
 
 
 def mailbox_forgotten(patcher: Patcher) -> None:
+    """Mailboxes are not part of the cut."""
     from participant.snapshots.capture import Capturer
 
     def make(freeze: Any) -> Any:  # noqa: ANN401 - the patched method
-        def without(self: Capturer, *args: Any, **more: Any) -> Any:  # noqa: ANN401 - as the method
-            frozen = freeze(self, *args, **more)
-            busy = frozen._busy  # noqa: SLF001 - a planted bug goes where no interface leads
+        def without(self: Capturer, *args: Any, **kwargs: Any) -> Any:  # noqa: ANN401 - mirrors the patched method
+            frozen = freeze(self, *args, **kwargs)
+            busy = frozen._busy  # noqa: SLF001 - mutants patch internals
             for name, agent in list(busy.items()):
                 busy[name] = agent._replace(mailbox=())
             return frozen
@@ -214,12 +224,13 @@ def mailbox_forgotten(patcher: Patcher) -> None:
 
 
 def unrouted_forgotten(patcher: Patcher) -> None:
+    """Messages without a host are not part of the cut."""
     from participant.snapshots.capture import Capturer
 
     def make(freeze: Any) -> Any:  # noqa: ANN401 - the patched method
-        def without(self: Capturer, *args: Any, **more: Any) -> Any:  # noqa: ANN401 - as the method
-            more["unrouted"] = ()
-            return freeze(self, *args, **more)
+        def without(self: Capturer, *args: Any, **kwargs: Any) -> Any:  # noqa: ANN401 - mirrors the patched method
+            kwargs["unrouted"] = ()
+            return freeze(self, *args, **kwargs)
 
         return without
 
@@ -227,10 +238,11 @@ def unrouted_forgotten(patcher: Patcher) -> None:
 
 
 def channel_dropped(patcher: Patcher) -> None:
+    """Recorded channel states are not written."""
     from participant.snapshots.capture import Frozen
 
     def make(slices: Any) -> Any:  # noqa: ANN401 - the patched method
-        def fewer(self: Frozen, channels: Any) -> Any:  # noqa: ANN401 - as the method
+        def fewer(self: Frozen, channels: Any) -> Any:  # noqa: ANN401 - mirrors the patched method
             # Recorded, but never written.
             return slices(self, [msgspec.structs.replace(channel, items=()) for channel in channels])
 
@@ -243,10 +255,11 @@ def channel_dropped(patcher: Patcher) -> None:
 
 
 def any_report(patcher: Patcher) -> None:
+    """A report of an older epoch counts for the open one."""
     from coordinator.leader.epochs import Epochs
 
     def make(report: Any) -> Any:  # noqa: ANN401 - the patched method
-        def lenient(self: Epochs, lease: Any, message: Any, now: Any) -> Any:  # noqa: ANN401 - as the method
+        def lenient(self: Epochs, lease: Any, message: Any, now: Any) -> Any:  # noqa: ANN401 - mirrors the patched method
             import msgspec
 
             is_open = self._context.ledger.epochs.open()
@@ -261,11 +274,12 @@ def any_report(patcher: Patcher) -> None:
 
 
 def epoch_reused(patcher: Patcher) -> None:
+    """An aborted epoch's number is used again."""
     from coordinator.ledger.epochs import Epochs
     from coordinator.ledger.records import ABORTED
 
     def make(start: Any) -> Any:  # noqa: ANN401 - the patched method
-        def again(self: Any, command: Any) -> Any:  # noqa: ANN401 - as the method
+        def again(self: Any, command: Any) -> Any:  # noqa: ANN401 - mirrors the patched method
             state = self._state
             last = state.epochs.get(state.epoch)
             if last is not None and last.state == ABORTED and not self.open():
@@ -279,11 +293,12 @@ def epoch_reused(patcher: Patcher) -> None:
 
 
 def manifest_before_seal(patcher: Patcher) -> None:
+    """The manifest is written before the seal is in the log."""
     from coordinator.leader.epochs import Epochs
     from coordinator.leader.events import StoreManifest
 
     def make(assembled: Any) -> Any:  # noqa: ANN401 - the patched method
-        def eager(self: Epochs, event: Any, now: Any) -> Any:  # noqa: ANN401 - as the method
+        def eager(self: Epochs, event: Any, now: Any) -> Any:  # noqa: ANN401 - mirrors the patched method
             assembled(self, event, now)
             self._context.out.append(StoreManifest(epoch=event.epoch, manifest=event.manifest, digest=event.digest))
 
@@ -293,10 +308,11 @@ def manifest_before_seal(patcher: Patcher) -> None:
 
 
 def commit_before_manifest(patcher: Patcher) -> None:
+    """An epoch commits while its manifest is still being written."""
     from coordinator.leader.epochs import Epochs
 
     def make(keep: Any) -> Any:  # noqa: ANN401 - the patched method
-        def eager(self: Epochs, record: Any, notes: Any, now: Any) -> Any:  # noqa: ANN401 - as the method
+        def eager(self: Epochs, record: Any, notes: Any, now: Any) -> Any:  # noqa: ANN401 - mirrors the patched method
             keep(self, record, notes, now)
             if notes.storing and not notes.stored:
                 notes.stored = True
@@ -307,6 +323,7 @@ def commit_before_manifest(patcher: Patcher) -> None:
 
 
 def told_at_seal(patcher: Patcher) -> None:
+    """The commit is announced at the seal."""
     from coordinator.leader.epochs import Epochs
     from protocol.control.messages import EpochCommitted
 
@@ -325,11 +342,12 @@ def told_at_seal(patcher: Patcher) -> None:
 
 
 def sealed_aborted(patcher: Patcher) -> None:
+    """A sealed epoch can be aborted."""
     from coordinator.ledger.epochs import Epochs
     from coordinator.ledger.records import SEALED, STARTED
 
     def make(abort: Any) -> Any:  # noqa: ANN401 - the patched method
-        def lenient(self: Any, command: Any) -> Any:  # noqa: ANN401 - as the method
+        def lenient(self: Any, command: Any) -> Any:  # noqa: ANN401 - mirrors the patched method
             record = self.get(command.epoch)
             if record is not None and record.state == SEALED:
                 record.state = STARTED
@@ -341,17 +359,19 @@ def sealed_aborted(patcher: Patcher) -> None:
 
 
 def any_term(patcher: Patcher) -> None:
+    """The ledger accepts commands from a deposed leader."""
     from coordinator.ledger import Ledger
 
     patcher.method(Ledger, "_fenced", lambda _: lambda self, command: None)
 
 
 def obeys_any_term(patcher: Patcher) -> None:
+    """Participants obey a deposed leader."""
     from participant.machine.machine import ParticipantMachine
     from protocol.ids import Term
 
     def make(step: Any) -> Any:  # noqa: ANN401 - the patched method
-        def lenient(self: Any, event: Any, now: Any) -> Any:  # noqa: ANN401 - as the method
+        def lenient(self: Any, event: Any, now: Any) -> Any:  # noqa: ANN401 - mirrors the patched method
             self.term = Term(0)
             return step(self, event, now)
 
@@ -361,38 +381,41 @@ def obeys_any_term(patcher: Patcher) -> None:
 
 
 def join_open(patcher: Patcher) -> None:
+    """The topology changes while an epoch is open."""
     from coordinator.leader.members import Members
     from coordinator.ledger.epochs import Epochs
 
     def make(keep: Any) -> Any:  # noqa: ANN401 - the patched method
-        def hasty(self: Any, now: Any) -> None:  # noqa: ANN401 - as the method
+        def mutated(self: Any, now: Any) -> None:  # noqa: ANN401 - mirrors the patched method
             epochs = vars(self._context.ledger.epochs)
-            still, epochs["_open"] = epochs["_open"], []
+            open_epochs, epochs["_open"] = epochs["_open"], []
             try:
                 keep(self, now)
             finally:
-                epochs["_open"] = still
+                epochs["_open"] = open_epochs
 
-        return hasty
+        return mutated
 
     patcher.method(Epochs, "refuse_while_open", lambda _: lambda _self: None)
     patcher.method(Members, "keep_topology", make)
 
 
 def maker_matters(patcher: Patcher) -> None:
+    """A manifest's bytes depend on the leader's term."""
     import coordinator.leader.epochs as leader_epochs
 
     def make(request_for: Any) -> Any:  # noqa: ANN401 - the patched function
-        def personal(state: Any, record: Any) -> Any:  # noqa: ANN401 - as the function
+        def mutated(state: Any, record: Any) -> Any:  # noqa: ANN401 - mirrors the patched function
             request = request_for(state, record)
             return replace(request, policy=f"{request.policy} in term {state.term}")
 
-        return personal
+        return mutated
 
     patcher.method(leader_epochs, "request_for", make)
 
 
 def no_retry(patcher: Patcher) -> None:
+    """A lost proposal is not retried."""
     from coordinator.leader.proposals import Proposals
 
     patcher.method(Proposals, "attempt_failed", lambda _: lambda self, id_, now: None)

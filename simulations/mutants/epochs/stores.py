@@ -1,4 +1,4 @@
-"""Planted bugs in disks, in stores and in code that reads them (`simulations.mutants.catalog`)."""
+"""Mutants of disks, object stores, verification and the scrub (the background check of stored objects)."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def no_folder_sync(patcher: Patcher) -> None:
 
 
 def folder_believed(patcher: Patcher) -> None:
-    """A failed fsync of a folder is ignored."""
+    """A directory's fsync is trusted although an earlier one failed."""
     from protocol.storage.filesystem import FilesystemStore
 
     patcher.method(FilesystemStore, "_change", lambda _: lambda self, folder: None)
@@ -46,7 +46,7 @@ def sync_of_files(make: Callable[[Any, Any, int], None]) -> Callable[[Patcher], 
     return patch
 
 
-def sync_twice(disk: Any, sync: Any, descriptor: int) -> None:  # noqa: ANN401 - as the method
+def sync_twice(disk: Any, sync: Any, descriptor: int) -> None:  # noqa: ANN401 - mirrors the patched method
     """A failed fsync is tried again."""
     try:
         sync(disk, descriptor)
@@ -54,18 +54,18 @@ def sync_twice(disk: Any, sync: Any, descriptor: int) -> None:  # noqa: ANN401 -
         sync(disk, descriptor)
 
 
-# --- what was not what was written ------------------------------------------------------------------------------------
+# --- corruption -------------------------------------------------------------------------------------------------------
 
 
 def digest_unchecked(patcher: Patcher) -> None:
-    """Digests of objects are not checked."""
+    """Object digests are not verified."""
     import protocol.epochs.documents as documents
 
     patcher.method(documents, "check_bytes", lambda _: lambda data, expected, name: None)
 
 
 def chunk_unchecked(patcher: Patcher) -> None:
-    """Digests of chunks are not checked."""
+    """Chunk digests are not verified."""
     from protocol.epochs.packs import STORED, PackReader
 
     def make(_: Any) -> Any:  # noqa: ANN401 - the patched method
@@ -89,33 +89,33 @@ def packs_unread(patcher: Patcher) -> None:
 
 
 def listing_believed(patcher: Patcher) -> None:
-    """Verification fails if a listing does not have the epoch."""
+    """An epoch that is missing from a stale listing is reported as lost."""
     from protocol.offline.verify import _Run, committed_epochs
 
     def make(check: Any) -> Any:  # noqa: ANN401 - the patched method
-        def believing(self: _Run) -> None:
+        def mutated(self: _Run) -> None:
             if self._epoch not in committed_epochs(self._store):
                 self._into.add("missing", "no listing names this epoch", key=self._key)
             check(self)
 
-        return believing
+        return mutated
 
     patcher.method(_Run, "check", make)
 
 
 def damage_stays(patcher: Patcher) -> None:
-    """A put never replaces an object, not even a damaged one."""
+    """A put never replaces a corrupt object."""
     import protocol.storage.repair as repair
 
     patcher.method(repair, "_put", lambda _: lambda store, key, data, damaged: store.put(key, data))
 
 
 def mac_unchecked(patcher: Patcher) -> None:
-    """MACs of frames are not checked."""
+    """Frame MACs are not verified."""
     from protocol.channels.frames import HEADER_BYTES, MAC_BYTES, FrameCodec
 
     def make(_: Any) -> Any:  # noqa: ANN401 - the patched method
-        def trusting(self: FrameCodec, frame: bytes) -> Any:  # noqa: ANN401 - as the method
+        def trusting(self: FrameCodec, frame: bytes) -> Any:  # noqa: ANN401 - mirrors the patched method
             header = self.peek(frame)
             return header, frame[HEADER_BYTES + len(header.source) + len(header.target) : -MAC_BYTES]
 
@@ -142,14 +142,14 @@ def scrub_skips(check: str) -> Callable[[Patcher], None]:
 
 
 def scrub_needs_commits(patcher: Patcher) -> None:
-    """The scrub runs only after a commit."""
+    """The scrub runs only after commits, so never in an idle cluster."""
     from participant.runtime.cluster.hosting.scrubber import Scrubber
 
     patcher.method(Scrubber, "look", lambda _: lambda self: None)
 
 
 def damaged_pack_kept(patcher: Patcher) -> None:
-    """The scrub finds a damaged pack, and its chunks are named again."""
+    """A pack that was found corrupt is referenced again."""
     from participant.snapshots.table import Record
 
     patcher.method(Record, "names", lambda _: lambda self, packs: False)
@@ -159,11 +159,11 @@ def damaged_pack_kept(patcher: Patcher) -> None:
 
 
 def aborted_forgets(patcher: Patcher) -> None:
-    """The next cut builds on an aborted one as if it were stored."""
+    """Changes before an aborted epoch count as stored."""
     from participant.snapshots.capture import Capturer
 
     def make(dropped: Any) -> Any:  # noqa: ANN401 - the patched method
-        def gathered(self: Capturer, epoch: int) -> None:
+        def mutated(self: Capturer, epoch: int) -> None:
             frozen = self._frozen.get(epoch)
             dropped(self, epoch)
             if frozen is not None and self._saved:
@@ -171,13 +171,13 @@ def aborted_forgets(patcher: Patcher) -> None:
                 self._since = max(self._since, frozen.generation)
                 self._mark()
 
-        return gathered
+        return mutated
 
     patcher.method(Capturer, "dropped", make)
 
 
 def aborted_named(patcher: Patcher) -> None:
-    """A later epoch refers to chunks of an aborted one."""
+    """An epoch references chunks of an aborted one."""
     from participant.snapshots.capture import Capturer
 
     # The next epoch refers to its chunks, even if its packs were never stored.
@@ -188,14 +188,14 @@ def aborted_named(patcher: Patcher) -> None:
 
 
 def forsaken_unasked(patcher: Patcher) -> None:
-    """A leader gives up a sealed epoch without asking the store."""
+    """A sealed epoch is abandoned although its manifest may still be written."""
     import coordinator.runtime.driver as driver
 
     patcher.method(driver, "take_manifest_key", lambda _: lambda *_args, **_more: True)
 
 
 def sealed_for_ever(patcher: Patcher) -> None:
-    """A leader tries to store a sealed epoch's manifest for ever, even if parts of the epoch are lost."""
+    """A sealed epoch whose snapshots are lost is never abandoned."""
     import coordinator.leader.progress as progress
 
     patcher.method(progress, "FORSAKE_AFTER_NS", lambda _: 10**18)

@@ -1,4 +1,4 @@
-"""Planted bugs in calls. The workload `calls` finds them."""
+"""Mutants of request-reply calls. The `calls` workload catches them."""
 
 from __future__ import annotations
 
@@ -18,30 +18,30 @@ if TYPE_CHECKING:
 
 
 def asked_again(patcher: Patcher) -> None:
-    """A turn that runs again does not recognise its calls."""
+    """A re-executed turn sends its requests again."""
     patcher.method(Places, "_first", lambda _: lambda self, identities: None)
 
 
 def not_restored(patcher: Patcher) -> None:
-    """A rollback gives no open calls back."""
+    """A rollback does not restore open calls."""
     patcher.method(loader, "renamed_calls", lambda _: lambda journal, renames: ())
 
 
 def unlogged(patcher: Patcher) -> None:
-    """The log of turns has the request, and not the open call."""
+    """The turn log records a request but not the open call."""
     patcher.method(TurnLog, "called", lambda called: lambda self, agent, entry, ways: called(self, agent, None, ways))
 
 
 def answer_in_flight_ignored(patcher: Patcher) -> None:
-    """An answer that an epoch had on its way stays in the mailbox."""
+    """An answer that was in flight at the cut does not reach its call."""
     patcher.method(TurnScheduler, "_take_signals", lambda _: lambda self, host: None)
 
 
 def read_taken_as_input(patcher: Patcher) -> None:
-    """A host knows the reads of an agent on demand only once it has the agent's shard."""
+    """A host that is being restored treats a read-only call as input."""
 
     def make(asked: Any) -> Any:  # noqa: ANN401 - the patched method
-        async def guessing(self: Reads, what: Any, *message: object) -> object:  # noqa: ANN401 - as the method
+        async def guessing(self: Reads, what: Any, *message: object) -> object:  # noqa: ANN401 - mirrors the patched method
             return None if self.class_of(what.agent) is None else await asked(self, what, *message)
 
         return guessing
@@ -55,12 +55,12 @@ def failure_untold(patcher: Patcher) -> None:
 
 
 def circle_unseen(patcher: Patcher) -> None:
-    """No probe is passed on."""
+    """A cycle of calls is not detected."""
     patcher.method(Prober, "pass_on", lambda _: lambda self, probe, waits: [])
 
 
 def reply_early(patcher: Patcher) -> None:
-    """A reply leaves before its turn is durable."""
+    """A reply is sent before its turn is durable."""
 
     async def safe(self: Replies, request: bytes) -> bool:
         return True
@@ -69,5 +69,5 @@ def reply_early(patcher: Patcher) -> None:
 
 
 def replies_not_restored(patcher: Patcher) -> None:
-    """A rollback gives no replies back."""
-    patcher.method(loader, "read_agent", lambda read: lambda *given: read(*given)._replace(replies=[]))
+    """A rollback does not restore replies."""
+    patcher.method(loader, "read_agent", lambda read: lambda *args: read(*args)._replace(replies=[]))

@@ -1,4 +1,7 @@
-"""Planted bugs in cancelling. The workloads `cancels` and `sub-agents` find them."""
+"""Mutants of cancellation. The `cancels` and `sub-agents` workloads catch them.
+
+After a crash, a cancelled turn replays its recorded steps and is then cancelled again, so that it can clean up.
+"""
 
 from __future__ import annotations
 
@@ -32,35 +35,35 @@ if TYPE_CHECKING:
 
 
 def order_not_replayed(patcher: Patcher) -> None:
-    """After a crash the inputs enter again, and the orders do not."""
+    """Cancellation requests are not replayed after a crash."""
 
     def make(enter: Callable[..., None]) -> Callable[..., None]:
-        def planted(self: InputLog, position: int, record: InputRecord, delivery: Delivery) -> None:
+        def mutated(self: InputLog, position: int, record: InputRecord, delivery: Delivery) -> None:
             if record.digest or self.takes_input:
                 enter(self, position, record, delivery)
 
-        return planted
+        return mutated
 
     patcher.method(InputLog, "_enter", make)
 
 
 def order_hits_what_runs(patcher: Patcher) -> None:
-    """An order hits whatever turn is current when it enters."""
+    """A cancellation request also cancels whichever turn is current."""
 
     def make(take: Callable[..., None]) -> Callable[..., None]:
-        def planted(host: AgentHost, order: Envelope) -> None:
-            take(host, order)
+        def mutated(host: AgentHost, request: Envelope) -> None:
+            take(host, request)
             current = [(message.id, 0) for message in work_of(host)[:1]]
-            take(host, msgspec.structs.replace(order, body=msgspec.msgpack.encode(current)))
+            take(host, msgspec.structs.replace(request, body=msgspec.msgpack.encode(current)))
 
-        return planted
+        return mutated
 
     patcher.method(journal, "take_order", make)
 
 
 def turns_before_orders(patcher: Patcher) -> None:
-    """After a rollback, turns begin before the orders have entered again."""
-    # In a long log, time passes between an input and its order. A simulated one is short, so it pauses after each input.
+    """After a rollback, turns start before cancellation requests are replayed."""
+    # Replaying a long log leaves time between an input and its cancellation. Simulated logs are short, so add a delay.
     patcher.method(
         input_log, "asyncio", lambda real: SimpleNamespace(**vars(real) | {"sleep": lambda _: real.sleep(0.1)})
     )
@@ -72,21 +75,21 @@ def mark_not_restored(patcher: Patcher) -> None:
     """An epoch does not give the marks of cancelled messages back."""
 
     def make(load: Callable[..., None]) -> Callable[..., None]:
-        def planted(self: AgentHost, steps: Any, questions: Any, now: int, *, unsure: bool) -> None:  # noqa: ANN401 - the method's own
+        def mutated(self: AgentHost, steps: Any, questions: Any, now: int, *, unsure: bool) -> None:  # noqa: ANN401 - the method's own
             load(self, [step for step in steps if step.kind != CANCEL], questions, now, unsure=unsure)
 
-        return planted
+        return mutated
 
     patcher.method(AgentHost, "_load_journal", make)
 
 
 def nothing_held_back(patcher: Patcher) -> None:
-    """A cancelled turn that runs again begins new steps."""
+    """A re-executed cancelled turn starts new steps."""
     patcher.method(Run, "is_unaware", lambda _: lambda self, wait: False)
 
 
 def never_tidied_up(patcher: Patcher) -> None:
-    """A cancelled message is dropped, although its turn has done steps."""
+    """A cancelled message is dropped without cleanup although its turn has run steps."""
     patcher.method(Cancelling, "has_run", lambda _: lambda self, host, message: False)
 
 
@@ -106,31 +109,33 @@ def model_runs_on(patcher: Patcher) -> None:
 
 
 def no_catching_up(patcher: Patcher) -> None:
-    """A turn that runs again is cancelled before its sub-agents have come as far as they had."""
+    """A turn is cancelled before its sub-agents have finished replaying."""
     patcher.method(Run, "_steps_are_behind", lambda _: lambda self: False)
 
 
 def ended_step_hides_its_steps(patcher: Patcher) -> None:
-    """A step whose end the cancelled turn never sees does not catch up."""
+    """A step whose outcome a cancelled turn never saw does not replay its nested steps."""
     patcher.method(Run, "is_cancelled_in", lambda _: lambda self, begun: False)
 
 
 def released_step_hides_its_steps(patcher: Patcher) -> None:
-    """After a rollback, nothing leads through a released step to those inside it."""
+    """After a rollback, the steps nested in a released step are not found."""
     patcher.method(
         UndoneEffects,
         "of_turn",
-        lambda of_turn: lambda self, turn: [each for each in of_turn(self, turn) if each.state is not State.RELEASED],
+        lambda of_turn: (
+            lambda self, turn: [entry for entry in of_turn(self, turn) if entry.state is not State.RELEASED]
+        ),
     )
 
 
 def steps_begin_beside_the_tidying(patcher: Patcher) -> None:
-    """A tool that had taken no step when its turn was cancelled goes on to run its agent."""
+    """A tool starts its first step after its turn was cancelled."""
     patcher.method(Run, "waits_for", lambda _: lambda self, call: True)
 
 
 def steps_outrun_the_cancellation(patcher: Patcher) -> None:
-    """The function of a step makes new calls while the cancellation is on its way to it."""
+    """A step makes new calls while its cancellation is pending."""
     patcher.method(Run, "_is_released", lambda _: lambda self: True)
 
 

@@ -1,4 +1,4 @@
-"""Planted bugs in retries, dead letters and stopped agents. The workload `failing` finds them."""
+"""Mutants of retries, dead letters and stopped agents. The workload `failing` finds them."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def impatient(patcher: Patcher) -> None:
 
 
 def pauses_stay_short(patcher: Patcher) -> None:
-    """Each pause is as long as the first."""
+    """The retry backoff does not grow."""
     patcher.method(Backoff, "wait_ns", lambda wait: lambda self, attempt: wait(self, 1))
 
 
@@ -46,7 +46,7 @@ def retry_overtaken(patcher: Patcher) -> None:
 
 
 def letters_stale(patcher: Patcher) -> None:
-    """An epoch takes the dead letters of the epoch before for its own."""
+    """An epoch stores the previous epoch's dead letters."""
 
     def make(write: Any) -> Any:  # noqa: ANN401 - the patched function
         return lambda name, agent, old, writer: write(
@@ -57,8 +57,8 @@ def letters_stale(patcher: Patcher) -> None:
 
 
 def letters_not_restored(patcher: Patcher) -> None:
-    """A rollback gives no dead letters back."""
-    patcher.method(loader, "read_agent", lambda read: lambda *given: read(*given)._replace(letters=[]))
+    """A rollback does not restore dead letters."""
+    patcher.method(loader, "read_agent", lambda read: lambda *args: read(*args)._replace(letters=[]))
 
 
 def letter_not_kept(patcher: Patcher) -> None:
@@ -67,19 +67,19 @@ def letter_not_kept(patcher: Patcher) -> None:
 
 
 def retried_letter_stays(patcher: Patcher) -> None:
-    """A dead letter is still there after a decision."""
+    """A dead letter remains after it is retried or dropped."""
     patcher.method(letters, "drop", lambda _: lambda agent, identity: agent.letters.get(identity))
 
 
 def decision_unlogged(patcher: Patcher) -> None:
-    """The log of turns does not learn of a drop or a resume."""
+    """Dropping a dead letter or resuming an agent is not logged."""
     patcher.method(
         TurnLog, "add", lambda add: lambda self, record: getattr(record, "retried", False) and add(self, record)
     )
 
 
 def decision_durable_at_once(patcher: Patcher) -> None:
-    """A decision is called durable without a wait."""
+    """A retry or drop is reported as durable before an epoch has saved it."""
 
     async def durable(self: Failures, seconds: float) -> bool:
         return True
@@ -93,7 +93,7 @@ def failed_step_stays(patcher: Patcher) -> None:
 
 
 def finished_steps_anew(patcher: Patcher) -> None:
-    """A retry does all steps anew."""
+    """A retry repeats finished steps."""
 
     def give_up(journal: Any, error: BaseException) -> None:  # noqa: ANN401 - as the original
         for step in [step for step in journal.values() if step.kind == "step"]:

@@ -1,4 +1,4 @@
-"""Planted bugs in commits and in steps that are made of steps. The workload `long-turns` finds them."""
+"""Mutants of `ctx.commit()` and nested steps. The `long-turns` workload catches them."""
 
 # ruff: noqa: ANN401 - the patches take whatever the product passes
 
@@ -37,17 +37,17 @@ def count_not_replayed(patcher: Patcher) -> None:
 
 
 def lanes_count_on(patcher: Patcher) -> None:
-    """Lanes do not count from 0 again after a commit."""
+    """The numbering of child tasks does not restart after a commit."""
     patcher.method(Lanes, "like", lambda _: lambda self, lane: lane)
 
 
 def references_dropped(patcher: Patcher) -> None:
-    """A list that the handler holds across a commit is no part of the state any more."""
+    """A list that is held across a commit is detached from the state."""
     patcher.method(held, "_apply_value", lambda _: lambda cell: cell.apply())
 
 
 def others_come_between(patcher: Patcher) -> None:
-    """A message that fails after a commit steps aside, as any other does."""
+    """Other messages overtake one that has failed after a commit."""
 
     def aside(self: Any, failure: Any) -> None:
         self.retries.hold(self.mailbox.popleft(), failure)
@@ -63,11 +63,11 @@ def commit_made_again(patcher: Patcher) -> None:
 
 
 def inner_steps_anew(patcher: Patcher) -> None:
-    """Each run of a step's function has other tokens for its inner steps."""
+    """Nested steps get different ids in each execution."""
 
     def inside(original: Any) -> Any:
-        def begin(self: Any, way: Any, call: Any, *more: Any) -> Any:
-            begun = original(self, way, call, *more)
+        def begin(self: Any, way: Any, call: Any, *args: Any) -> Any:
+            begun = original(self, way, call, *args)
             call.inside = f"{self._ledger.now():016x}{call.inside[16:]}"
             return begun
 

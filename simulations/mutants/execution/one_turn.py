@@ -1,4 +1,4 @@
-"""Planted bugs in the table of steps, and in what a turn owns. The workload `mixed-unchanged` finds them."""
+"""Mutants of step matching and of a turn's child tasks and threads. The `mixed-unchanged` workload catches them."""
 
 # ruff: noqa: ANN401 - the patches take whatever the product passes
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 def objects_equal(patcher: Patcher) -> None:
-    """The objects of two steps always count as equal."""
+    """A step reuses another turn's result although they act on different objects."""
     patcher.method(undone, "same_objects", lambda _: lambda one, other: True)
 
 
@@ -32,7 +32,7 @@ def parked_handler_waits(patcher: Patcher) -> None:
 
 
 def tidying_unknown(patcher: Patcher) -> None:
-    """A cancelled turn that runs again does not know that it has begun to tidy up."""
+    """A re-executed cancelled turn forgets that it had started its cleanup."""
 
     def interrupt(original: Any) -> Any:
         def forgetful(self: Any, context: Any) -> None:
@@ -45,5 +45,5 @@ def tidying_unknown(patcher: Patcher) -> None:
 
 
 def errors_kept(patcher: Patcher) -> None:
-    """An attempt that fails keeps the errors that it has caught, although nothing rests on them."""
+    """A failed attempt keeps caught errors on which nothing depends."""
     patcher.method(Attempt, "has_no_result", lambda _: lambda self, step, of, number, error: self.rests(number))

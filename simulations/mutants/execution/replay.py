@@ -1,4 +1,8 @@
-"""Planted bugs in what makes a turn take the same way again (P11). The workload `same-way` finds them."""
+"""Mutants of deterministic replay (promise P11). `same-way` and related workloads catch them.
+
+A re-executed turn matches its calls to their recorded outcomes. A *lane* is the handler or one of its child tasks,
+under a name that is the same in each execution.
+"""
 
 # ruff: noqa: ANN401 - the patches take whatever the product passes
 
@@ -28,12 +32,12 @@ if TYPE_CHECKING:
 
 
 def errors_forgotten(patcher: Patcher) -> None:
-    """An error that the handler has caught is not raised again: the step is tried anew."""
+    """Replay reruns a step whose error was caught instead of raising that error again."""
     patcher.method(Run, "error_of", lambda _: lambda self, begun: None)
 
 
 def ends_as_they_come(patcher: Patcher) -> None:
-    """Recorded ends are handed out as soon as they are read."""
+    """Replay delivers recorded outcomes in any order."""
 
     def hand_out(original: Any) -> Any:
         return lambda self, trail: self._give_new([*self._ready.values()]) if self._ready else original(self, trail)
@@ -42,31 +46,31 @@ def ends_as_they_come(patcher: Patcher) -> None:
 
 
 def matched_by_number(patcher: Patcher) -> None:
-    """A step is known by its name, and by the order in which steps of that name begin."""
+    """Replay matches steps only by name and start order."""
     patcher.method(
         Matcher, "__init__", lambda init: lambda self, *earlier, by_order: init(self, *earlier, by_order=True)
     )
 
 
 def guessed_place_kept(patcher: Patcher) -> None:
-    """A step that is given up keeps the place of the fallback behind it."""
+    """An abandoned step keeps the recorded position of its fallback."""
     patcher.method(Matcher, "give_back", lambda _: lambda self, call, has_begun: None)
 
 
 def any_pause_ends(patcher: Patcher) -> None:
-    """A run that waits for one lane lets the pauses of all lanes end."""
+    """A sleep that lost its race ends during replay while another task catches up."""
     patcher.method(
-        Order, "_when_stuck", lambda stuck: lambda self, *given, **more: stuck(self, *given, **{**more, "only": None})
+        Order, "_when_stuck", lambda stuck: lambda self, *args, **kwargs: stuck(self, *args, **{**kwargs, "only": None})
     )
 
 
 def lanes_unnamed(patcher: Patcher) -> None:
-    """`Context.lane` has no effect."""
+    """`ctx.lane` has no effect."""
     patcher.method(Lane, "named", lambda _: lambda self, name: self)
 
 
 def left_over_ignored(patcher: Patcher) -> None:
-    """A new step is done although an old one is left over."""
+    """A new step runs although a recorded one is unmatched."""
     patcher.method(Run, "passes_steps", lambda _: lambda self, call: False)
 
 
@@ -76,7 +80,7 @@ def code_version_ignored(patcher: Patcher) -> None:
 
 
 def question_keeps_token(patcher: Patcher) -> None:
-    """An open question with another text is asked under its old token."""
+    """An open question keeps its id when its text changes."""
 
     def answer_of(original: Any) -> Any:
         async def asked(self: Any, host: Any, context: Any, calls: Any, call: Any, token: str) -> Any:
@@ -106,46 +110,46 @@ def new_prompt_diverges(patcher: Patcher) -> None:
 
 
 def time_read_anew(patcher: Patcher) -> None:
-    """`Context.now` looks at the clock in each run."""
+    """`ctx.now` reads the clock again during replay."""
     patcher.method(Trail, "time", lambda _: lambda self, of, first: first)
 
 
 def chance_by_attempt(patcher: Patcher) -> None:
-    """Each attempt has other random numbers and UUIDs."""
+    """Each attempt gets different random numbers and UUIDs."""
     patcher.method(Context, "_seed", lambda seed: lambda self, what, lane: seed(self, f"{what} {self.attempt}", lane))
 
 
 def variables_passed_on(patcher: Patcher) -> None:
     """Turns begin with the context variables that a handler has set before its first wait."""
-    left: list[contextvars.Context] = []
+    leaked: list[contextvars.Context] = []
 
     def start(original: Any) -> Any:
-        def leaves(self: Any) -> Any:
+        def mutated(self: Any) -> Any:
             coroutine = original(self)
-            left[:] = [contextvars.copy_context()]
+            leaked[:] = [contextvars.copy_context()]
             return coroutine
 
-        return leaves
+        return mutated
 
     def turn(original: Any) -> Any:
-        def keeps(self: Any, *arguments: Any) -> Any:
+        def mutated(self: Any, *arguments: Any) -> Any:
             over = original(self, *arguments)
-            self._context = left.pop() if left else self._context
+            self._context = leaked.pop() if leaked else self._context
             return over
 
-        return keeps
+        return mutated
 
     patcher.method(Turn, "start", start)
     patcher.method(TurnScheduler, "_turn", turn)
 
 
 def known_by_place(patcher: Patcher) -> None:
-    """A request takes the next record of its lane, whatever that was about."""
+    """A request reuses the next record of its task regardless of the input."""
     patcher.method(Inputs, "choose", lambda _: lambda self, call, *, has_acted: self.at_place(call))
 
 
 def known_by_input_alone(patcher: Patcher) -> None:
-    """A reworded request is new, although a payment rests on the old answer."""
+    """A reworded request counts as new although a payment depends on the old answer."""
     patcher.method(guesses, "_may_have_acted", lambda _: lambda context: False)
 
 
@@ -203,7 +207,7 @@ def retry_point_not_saved(patcher: Patcher) -> None:
 
 
 def new_after_a_move(patcher: Patcher) -> None:
-    """A reworded request is new once another has shown that the order has changed."""
+    """A request that is reordered and reworded pays again."""
 
     def choose(original: Any) -> Any:
         return lambda self, call, *, has_acted: original(self, call, has_acted=has_acted and not self._moved)

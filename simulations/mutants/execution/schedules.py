@@ -1,4 +1,4 @@
-"""Planted bugs in the schedules that a class declares. The workload `rota` finds them."""
+"""Mutants of the schedules that a class declares. The workload `rota` finds them."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ if TYPE_CHECKING:
 
 
 def schedule_stays(patcher: Patcher) -> None:
-    """An agent that has schedules keeps them."""
+    """A restored agent keeps the schedules of older code."""
     patcher.method(class_schedules, "is_behind", lambda behind: lambda host: host.timer_keys is None and behind(host))
 
 
 def filed_schedule_stays(patcher: Patcher) -> None:
-    """Agents in sleeper files are not woken for new schedules."""
+    """Sleeping agents indexed on disk are not woken for new schedules."""
     patcher.method(Behind, "note_files", lambda _: lambda self, new, all_: None)

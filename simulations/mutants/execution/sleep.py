@@ -1,4 +1,8 @@
-"""Planted bugs in sleeping and forgetting. The workload `guests` finds them."""
+"""Mutants of sleeping (evicting an idle agent from memory) and of deleting agents. The `guests` workload catches them.
+
+A host keeps a small record of each sleeping agent, in memory or *filed* in immutable index files. A tombstone hides a
+deleted agent's record in older files.
+"""
 
 from __future__ import annotations
 
@@ -21,9 +25,9 @@ if TYPE_CHECKING:
 
 
 def sleeps_unsaved(patcher: Patcher) -> None:
-    """An agent falls asleep as soon as any epoch has it."""
+    """An agent falls asleep with unsaved changes."""
 
-    def rest(self: Any, host: Any) -> bool:  # noqa: ANN401 - as the method
+    def rest(self: Any, host: Any) -> bool:  # noqa: ANN401 - mirrors the patched method
         return host.id in self._saved and not self._let_go(host.id)
 
     patcher.method(Capturer, "rest", lambda _: rest)
@@ -35,8 +39,8 @@ def oversleeps(patcher: Patcher) -> None:
 
 
 def wakes_without_timers(patcher: Patcher) -> None:
-    """An agent gets only its state back."""
-    patcher.method(waker, "read_agent", lambda read: lambda *given: read(*given)._replace(timers=[]))
+    """An agent wakes without its timers."""
+    patcher.method(waker, "read_agent", lambda read: lambda *args: read(*args)._replace(timers=[]))
 
 
 def asleep_with_mail(patcher: Patcher) -> None:
@@ -45,54 +49,56 @@ def asleep_with_mail(patcher: Patcher) -> None:
 
 
 def sleeper_stays(patcher: Patcher) -> None:
-    """Epochs keep a sleeping agent that is forgotten, or whose shard has left."""
+    """Epochs keep a sleeping agent that was deleted or whose shard has moved."""
     patcher.method(Sleepers, "remove", lambda _: lambda self, agent: self.asleep.recent.pop(agent, None))
 
 
 def forget_unlogged(patcher: Patcher) -> None:
-    """The log of turns does not say that an agent is forgotten."""
+    """The turn log does not record an agent's deletion."""
     patcher.method(TurnLog, "forgotten", lambda _: lambda self, agent, dropped: None)
 
 
 def forget_drops_mail(patcher: Patcher) -> None:
-    """Messages behind the last turn go with the agent."""
+    """Messages queued after an agent's last turn are deleted with it."""
     patcher.method(forgetting, "left_to_next", lambda _: lambda host: [])
 
 
 def forget_keeps_own(patcher: Patcher) -> None:
-    """A forgotten agent's messages to itself begin a new one."""
+    """A deleted agent's messages to itself recreate it."""
     patcher.method(forgetting, "left_to_next", lambda _: lambda host: list(host.unhandled()))
 
 
 def begins_with_old_ids(patcher: Patcher) -> None:
-    """The next agent of a name has the message ids of the forgotten one."""
+    """A recreated agent reuses the deleted one's message ids."""
     patcher.method(ShardNotes, "renewed", lambda _: lambda self, agent: False)
 
 
 def filed_without_tombstone(patcher: Patcher) -> None:
-    """Nothing hides the filed record of a forgotten agent."""
+    """A deleted agent's on-disk record gets no tombstone."""
     patcher.method(Filed, "hide", lambda hide: lambda self, agent: hide(self, agent) and False)
 
 
 def file_drops_tombstones(patcher: Patcher) -> None:
-    """A file gets no tombstones, though older files have the records that they hide."""
+    """An index file of sleeping agents omits its tombstones."""
 
-    def without(write: Any) -> Any:  # noqa: ANN401 - as the function
-        return lambda records, *more: write((None if each and is_tombstone(each) else each for each in records), *more)
+    def without(write: Any) -> Any:  # noqa: ANN401 - mirrors the patched function
+        return lambda records, *args: write(
+            (None if record and is_tombstone(record) else record for record in records), *args
+        )
 
     patcher.method(filed, "write_file", without)
 
 
 def filed_oversleeps(patcher: Patcher) -> None:
-    """Only the first timer of a page wakes its agent."""
+    """Only the first timer of an index page wakes its agent."""
     patcher.method(Filed, "take_due", lambda take: lambda self, now: take(self, now + 10**9)[:1])
 
 
 def files_keep_shards(patcher: Patcher) -> None:
-    """A host keeps the filed agents of shards that have left."""
+    """A host keeps the on-disk records of shards that have moved."""
     patcher.method(Filed, "drop", lambda _: lambda self, gone: [])
 
 
 def collects_filed(patcher: Patcher) -> None:
-    """The collector keeps sleeper files, but not what their records name."""
+    """Garbage collection deletes the state of sleeping agents indexed on disk."""
     patcher.method(work._Marks, "_add_file", lambda _: lambda self, ref: None)  # noqa: SLF001 - that is where the bug goes

@@ -1,4 +1,7 @@
-"""Planted bugs in logs of turns: in what waits for them, in their replay, and where new code meets them."""
+"""Mutants of the turn log: what must wait for it to be durable, how it is replayed, and replay by new code.
+
+A log's *base* names the snapshot to which its records apply. A *zombie* is a replaced process that still runs.
+"""
 
 # ruff: noqa: ANN401 - the patches take whatever the product passes, and reach into what they patch
 
@@ -16,15 +19,15 @@ if TYPE_CHECKING:
 
 
 def acknowledged_unlogged(patcher: Patcher) -> None:
-    """A received message is acknowledged before the log has it, and its sender forgets it."""
+    """A received message is acknowledged before it is logged."""
     from participant.machine.peers import ALL, Peer
 
     def acknowledge(_: Any) -> Any:
-        def hasty(self: Peer) -> int:
+        def mutated(self: Peer) -> int:
             assert self.receiving is not None
             return int(self.receiving.ack(ALL))
 
-        return hasty
+        return mutated
 
     patcher.method(Peer, "acknowledge", acknowledge)
     patcher.method(
@@ -35,28 +38,28 @@ def acknowledged_unlogged(patcher: Patcher) -> None:
 
 
 def sent_unlogged(patcher: Patcher) -> None:
-    """Messages leave before the log has the turns that sent them."""
+    """Messages are sent before their turn is logged."""
     from protocol.channels.fifo import SendingEnd
 
     patcher.method(SendingEnd, "frames", lambda frames: lambda self, now, through=0: frames(self, now))
 
 
 def released_unlogged(patcher: Patcher) -> None:
-    """Outputs leave before the log has the turns that emitted them."""
+    """Outputs are released before their turn is logged."""
     from participant.runtime.execution.turn_log.log import TurnLog
 
     def make(tick: Any) -> Any:
-        def hasty(self: TurnLog, machine: Any, output_delivery: Any) -> None:
+        def mutated(self: TurnLog, machine: Any, output_delivery: Any) -> None:
             tick(self, machine, output_delivery)
             output_delivery.logged(output_delivery.newest)
 
-        return hasty
+        return mutated
 
     patcher.method(TurnLog, "tick", make)
 
 
 def reported_unlogged(patcher: Patcher) -> None:
-    """A part is reported, and its base is written, before the turns that it covers are durable in the log."""
+    """A snapshot is reported before the log that it covers is durable."""
     from participant.runtime.api.ingress.input_log import InputLog
     from participant.runtime.execution.turn_log.log import TurnLog
 
@@ -76,14 +79,14 @@ def reported_unlogged(patcher: Patcher) -> None:
 
 
 def beginning_unlogged(patcher: Patcher) -> None:
-    """The base names the record before the log's first one, so a lost log looks like one that has not begun."""
+    """The base precedes the log's first record, so a lost log looks like an empty one."""
     from participant.runtime.execution.turn_log.file import TurnLogFile
 
     patcher.method(TurnLogFile, "start_over", lambda start: lambda self, *arguments: start(self, *arguments) - 1)
 
 
 def holes_passed_over(patcher: Patcher) -> None:
-    """A recovery skips damaged records and replays the later ones."""
+    """Recovery skips corrupt log records and replays later ones."""
     from participant.runtime.persistence.disk.log_files import LogFiles
 
     def look(look_at: Any) -> Any:
@@ -98,7 +101,7 @@ def holes_passed_over(patcher: Patcher) -> None:
 
 
 def logged_timers_by_wall_clock(patcher: Patcher) -> None:
-    """How old logged timers are is the difference of two times of day."""
+    """After a restart, the ages of logged timers are computed from the wall clock."""
     from protocol.system.uptime import Clocks
 
     patcher.method(Clocks, "since", lambda _: lambda self, earlier: max(0, self.wall - earlier.wall))
@@ -109,32 +112,32 @@ def rebased_beside(patcher: Patcher) -> None:
     from participant.machine.streams import Streams
 
     def make(rebase: Any) -> Any:
-        def beside(self: Any, peer: Any, me: Any, member: Any) -> None:
+        def mutated(self: Any, peer: Any, me: Any, member: Any) -> None:
             rebase(self, peer, me, member)
             if peer.receiving is not None and peer.receiving.base:
                 peer.receiving.rebase(max(peer.receiving.received, peer.receiving.base - 1))
 
-        return beside
+        return mutated
 
     patcher.method(Streams, "_rebase", make)
 
 
 def unknown_not_rebased(patcher: Patcher) -> None:
-    """A life without a peer in its log computes the stream's digest from the beginning, although the peer is further."""
+    """A process whose log lacks a peer restarts that stream's digest from zero."""
     from participant.machine.streams import Streams
 
     def make(rebase: Any) -> Any:
-        def knowing(self: Any, peer: Any, me: Any, member: Any) -> None:
+        def mutated(self: Any, peer: Any, me: Any, member: Any) -> None:
             if peer.id in self.peers or peer.id in self.resumed:
                 rebase(self, peer, me, member)
 
-        return knowing
+        return mutated
 
     patcher.method(Streams, "_rebase", make)
 
 
 def truncated_at_report(patcher: Patcher) -> None:
-    """The log is shortened when a part is stored, before the epoch is committed."""
+    """A log is truncated when the snapshot is reported, before the epoch commits."""
     from participant.runtime.execution.turn_log.log import TurnLog
 
     def make(persisted: Any) -> Any:
@@ -150,7 +153,7 @@ def truncated_at_report(patcher: Patcher) -> None:
 
 
 def believed_unsynced(patcher: Patcher) -> None:
-    """A recovery trusts records that are only in the page cache."""
+    """Recovery trusts log records that are only in the page cache."""
     from participant.runtime.persistence.disk.log_files import LogFiles
 
     def make(begin: Any) -> Any:
@@ -167,7 +170,7 @@ def believed_unsynced(patcher: Patcher) -> None:
 
 
 def failed_sync_forgotten(patcher: Patcher) -> None:
-    """A failed write or sync counts as successful."""
+    """A failed log write or sync counts as successful."""
     from participant.runtime.persistence.disk.log_files import LogFiles, LogPoisoned
 
     def make(write: Any) -> Any:
@@ -183,7 +186,7 @@ def failed_sync_forgotten(patcher: Patcher) -> None:
 
 
 def not_claimed(patcher: Patcher) -> None:
-    """After a recovery a twin can still write to the log."""
+    """A zombie process can still write to a recovered log."""
     from participant.runtime.execution.turn_log.file import TurnLogFile
 
     async def nothing(*_: object) -> None:
@@ -193,7 +196,7 @@ def not_claimed(patcher: Patcher) -> None:
 
 
 def twins_input_unread(patcher: Patcher) -> None:
-    """A recovery does not read the outside input that a twin accepted before it lost the folder."""
+    """Recovery ignores input that a zombie process accepted before it was fenced."""
     from participant.runtime.cluster.hosting.restorer import Restorer
 
     def make(recover: Any) -> Any:
@@ -210,19 +213,19 @@ def twins_input_unread(patcher: Patcher) -> None:
 
 
 def hasty_rollback(patcher: Patcher) -> None:
-    """All participants are rolled back although the lost one, which is in no epoch, may have its log."""
+    """The cluster rolls back although the lost participant may still have its log."""
     patcher.method(Rollbacks, "_awaited", lambda _: lambda self, now: "")
 
 
 def own_agents_only(patcher: Patcher) -> None:
-    """A participant whose agents differ from those that its program declares does not continue from its log."""
+    """A participant whose agents differ from the declared ones discards its log."""
     from coordinator.ledger.registration import Registration
 
     def make(goes_on: Any) -> Any:
-        def narrow(self: Any, known: Any, command: Any) -> Any:
+        def mutated(self: Any, known: Any, command: Any) -> Any:
             return None if known is not None and known.agents != known.declared else goes_on(self, known, command)
 
-        return narrow
+        return mutated
 
     patcher.method(Registration, "_goes_on", make)
 
@@ -238,7 +241,7 @@ def step_begun_unsynced(patcher: Patcher) -> None:
 
 
 def input_acknowledged_on_entering(patcher: Patcher) -> None:
-    """An input that has entered before its sync is acknowledged at once."""
+    """An input that is delivered before its sync is acknowledged immediately."""
     from participant.runtime.persistence.disk.log import LogPart
 
     def make(wait: Any) -> Any:
@@ -252,7 +255,7 @@ def input_acknowledged_on_entering(patcher: Patcher) -> None:
 
 
 def migrated_first(patcher: Patcher) -> None:
-    """Logged turns are applied to the state as the migration has made it."""
+    """Logged turns are replayed after the state migration instead of before it."""
 
     def choose(original: Any) -> Any:
         def migrate_at_once(self: ReplayedState, record: Any, noted: int) -> None:
@@ -265,5 +268,5 @@ def migrated_first(patcher: Patcher) -> None:
 
 
 def unfit_is_damaged(patcher: Patcher) -> None:
-    """A log that the code does not fit is given up."""
+    """A log that is incompatible with the code is discarded as corrupt."""
     patcher.method(log, "_is_of_the_code", lambda _: lambda error: False)

@@ -1,4 +1,7 @@
-"""Planted bugs in undo. The workload `undo` finds them."""
+"""Mutants of undo, which reverts an agent and those it affected to an earlier state.
+
+The `undo` workload catches them.
+"""
 
 from __future__ import annotations
 
@@ -31,22 +34,22 @@ async def _nobody(*_: object) -> list[object]:
 _ORDER = handlers._Order  # noqa: SLF001 - bugs are planted inside
 
 BUGS = {
-    "undo-goes-alone": ("the other agents are not told", _instead(_ORDER, "_pass_on", _nobody)),
+    "undo-goes-alone": ("an undo does not reach downstream agents", _instead(_ORDER, "_pass_on", _nobody)),
     "undo-by-an-old-plan": (
-        "an agent goes back that has just got other work",
+        "an undo reverts an agent that received new work after it was planned",
         _instead(_ORDER, "_is_outdated", _nothing),
     ),
     "undo-takes-others-work": (
-        "an agent goes back that has gone on",
+        "an undo reverts an agent's unrelated later work",
         _instead(Domino, "_tie_those_that_went_on", _nothing),
     ),
-    "undo-loses-messages": ("a message is undone whose sender stays", _instead(Domino, "_tie_senders", _nothing)),
+    "undo-loses-messages": ("a message is undone but its send is not", _instead(Domino, "_tie_senders", _nothing)),
     "undo-leaves-timers": ("the timer of an undone input fires", _instead(Keeper, "timers", lambda *_: {})),
     "undo-pays-again": (
         "the input that replaces an undone one pays again",
         _instead(UndoneTasks, "task_begins", _nothing),
     ),
-    "undo-timer-pays-again": ("a timer that comes back pays again", _instead(Goal, "timer_tasks", lambda _: [])),
-    "undo-misses-hooks": ("what on_restored changes gets no record", _instead(Past, "add_hook", _nothing)),
+    "undo-timer-pays-again": ("a restored timer pays again", _instead(Goal, "timer_tasks", lambda _: [])),
+    "undo-misses-hooks": ("changes made by on_restored are not recorded", _instead(Past, "add_hook", _nothing)),
 }
-"""Each has its words and its patch."""
+"""Mutant name -> (description, patch)."""

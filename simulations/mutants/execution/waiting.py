@@ -1,4 +1,4 @@
-"""Planted bugs in turns that sleep. The workload `waiters` finds them."""
+"""Mutants of sleeping turns, which are evicted from memory during a long wait. The `waiters` workload catches them."""
 
 from __future__ import annotations
 
@@ -19,39 +19,39 @@ if TYPE_CHECKING:
 
 
 def put_away_in_tool(patcher: Patcher) -> None:
-    """A turn is put away inside any step."""
+    """A turn is suspended inside a step that must not be interrupted."""
     patcher.method(only_waiting, "may_be_cut_off", lambda _: lambda step: True)
 
 
 def answer_overslept(patcher: Patcher) -> None:
-    """Nobody looks for answers that were given after the epoch."""
+    """A sleeping turn misses answers given after the restored epoch."""
     patcher.method(StepRunner, "look_for_answers", lambda _: lambda self: None)
 
 
 def answer_stays_closed(patcher: Patcher) -> None:
     """The entry of a sleeping question is not opened again for its answer."""
 
-    async def reopen(_self: Any, _entry: Any) -> None:  # noqa: ANN401 - as the method
+    async def reopen(_self: Any, _entry: Any) -> None:  # noqa: ANN401 - mirrors the patched method
         return
 
     patcher.method(RestingEntries, "reopen", lambda _: reopen)
 
 
 def wait_without_end(patcher: Patcher) -> None:
-    """The record does not say when a wait ends."""
-    patcher.method(only_waiting, "SleepingTurn", lambda make: lambda **given: make(**given | {"until": None}))
+    """A sleeping turn's deadline is not saved."""
+    patcher.method(only_waiting, "SleepingTurn", lambda make: lambda **kwargs: make(**kwargs | {"until": None}))
 
 
 def wakes_without_journal(patcher: Patcher) -> None:
-    """A turn gets only its message back."""
-    patcher.method(waker, "read_agent", lambda read: lambda *given: read(*given)._replace(journal=[]))
+    """A turn wakes without its recorded steps."""
+    patcher.method(waker, "read_agent", lambda read: lambda *args: read(*args)._replace(journal=[]))
 
 
 def answer_before_journal(patcher: Patcher) -> None:
-    """The answer to a call is taken while the journal is still in the store."""
+    """A call's answer is consumed before the sleeping turn's steps are loaded."""
 
-    def early(take: Any) -> Any:  # noqa: ANN401 - as the method
-        def taken(self: Any, host: Any, count: int) -> Any:  # noqa: ANN401 - as the method
+    def early(take: Any) -> Any:  # noqa: ANN401 - mirrors the patched method
+        def taken(self: Any, host: Any, count: int) -> Any:  # noqa: ANN401 - mirrors the patched method
             stored, host.stored = host.stored, None
             size, host.stored = take(self, host, count), stored
             return size
@@ -67,8 +67,8 @@ def mailbox_not_joined(patcher: Patcher) -> None:
 
 
 def old_question_listed(patcher: Patcher) -> None:
-    """A file's index counts although a newer file has the agent."""
-    patcher.method(turn_index, "_in_file", lambda read: lambda view, _, *more: read(view, (view,), *more))
+    """Questions are listed from an outdated record of a sleeping agent."""
+    patcher.method(turn_index, "_in_file", lambda read: lambda view, _, *args: read(view, (view,), *args))
 
 
 def ignores_stay_awake(patcher: Patcher, owner: type) -> None:

@@ -1,4 +1,4 @@
-"""Planted bugs in how a leader treats participants whose event loop is held."""
+"""Mutants of failure detection for a participant whose event loop is blocked and whose watchdog sends heartbeats."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def needs_connection(patcher: Patcher) -> None:
 
 
 def newcomer_hurried(patcher: Patcher) -> None:
-    """A busy newcomer gets no more time to accept its topology."""
+    """A blocked participant that is joining gets no extra time to accept the topology."""
 
     def busy(self: Leases, lease: Lease, now: Instant) -> None:
         since = self.topology_since
@@ -41,7 +41,7 @@ def newcomer_hurried(patcher: Patcher) -> None:
 
 
 def for_ever(patcher: Patcher) -> None:
-    """One word of a watchdog keeps the lease until the participant speaks again."""
+    """One watchdog heartbeat extends the lease indefinitely."""
 
     def busy(self: Leases, lease: Lease, now: Instant) -> None:
         _busy(self, lease, now)

@@ -1,4 +1,7 @@
-"""Mutants of the drain. Each leaves a step in doubt in the workload `routine`."""
+"""Mutants of the drain, which lets running steps finish before agents move.
+
+Each one interrupts a step in the `routine` workload, so that its outcome is unknown.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Planted bugs in handovers (`simulations.mutants.catalog`). Worlds with `Options.deploys` find them."""
+"""Mutants of handovers, in which a departing participant's agents are suspended and then resumed elsewhere.
+
+Runs with `Options.deploys` catch them.
+"""
 
 from __future__ import annotations
 
@@ -11,11 +14,11 @@ if TYPE_CHECKING:
 
 
 def works_on(patcher: Patcher) -> None:
-    """A participant asks to leave, and its agents go on."""
+    """Agents keep running after their participant has asked to leave."""
     from participant.machine.events import SuspendRequested
     from participant.runtime.cluster.hosting.departure import Departure
 
-    def restless(self: Any, _need_ledger: object) -> None:  # noqa: ANN401 - as the method
+    def restless(self: Any, _need_ledger: object) -> None:  # noqa: ANN401 - mirrors the patched method
         self._scheduler.paused = False
         self._core.feed(SuspendRequested())
 
@@ -23,22 +26,22 @@ def works_on(patcher: Patcher) -> None:
 
 
 def leaves_in_flight(patcher: Patcher) -> None:
-    """A participant leaves with an epoch in which messages were on their way to it."""
+    """A participant leaves while messages are in flight to it."""
     from coordinator.ledger.handovers import Handovers
 
     def make(committed: Any) -> Any:  # noqa: ANN401 - the patched method
-        def hasty(self: Any, epoch: Any) -> Any:  # noqa: ANN401 - as the method
+        def mutated(self: Any, epoch: Any) -> Any:  # noqa: ANN401 - mirrors the patched method
             for member in epoch.members.values():
                 member.in_flight = 0
             return committed(self, epoch)
 
-        return hasty
+        return mutated
 
     patcher.method(Handovers, "committed", make)
 
 
 def suspended_unlisted(patcher: Patcher) -> None:
-    """Later manifests do not name suspended agents."""
+    """Later manifests omit suspended agents."""
     from coordinator.leader import epochs
 
     def make(request_for: Any) -> Any:  # noqa: ANN401 - the patched function
@@ -52,7 +55,7 @@ def suspended_forgotten(patcher: Patcher) -> None:
     from coordinator.ledger.handovers import Handovers
 
     def make(roll_back: Any) -> Any:  # noqa: ANN401 - the patched method
-        def forgetful(self: Any, command: Any) -> None:  # noqa: ANN401 - as the method
+        def forgetful(self: Any, command: Any) -> None:  # noqa: ANN401 - mirrors the patched method
             self._state.suspended = ()
             roll_back(self, command)
 
@@ -72,7 +75,7 @@ def held_sent_twice(patcher: Patcher) -> None:
 
 
 def arrival_unlogged(patcher: Patcher) -> None:
-    """The log of turns does not say that agents have come."""
+    """The turn log does not record the arrival of agents."""
     from participant.logs.turns.writer import TurnLogWriter
 
     patcher.method(TurnLogWriter, "arrived", lambda _: lambda _self, _record: None)

@@ -25,7 +25,7 @@ def catalogs_not_sent(patcher: Patcher) -> None:
 
 
 def undone_release_forgotten(patcher: Patcher) -> None:
-    """A newer shape stops counting when its last worker has gone."""
+    """After a rollout is reverted, old code handles a message that it can only partly read."""
     patcher.method(MessageVersions, "_is_newer", lambda _: lambda self, key, shape, own: False)
 
 

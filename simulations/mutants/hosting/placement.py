@@ -1,4 +1,4 @@
-"""Planted bugs in placement, renames and losses (`simulations.mutants.catalog`). Worlds with `Options.elsewhere` find them."""
+"""Mutants of moving, renaming and abandoning agents in a rollback. Runs with `Options.elsewhere` catch them."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ if TYPE_CHECKING:
 
 
 def two_hosts(patcher: Patcher) -> None:
-    """An agent that moves to another host also stays on its old one."""
+    """An agent that moves also stays on its old host."""
     from coordinator.ledger.adoptions import Adoptions
 
     def make(carry_out: Any) -> Any:  # noqa: ANN401 - the patched method
-        def generous(self: Any, renames: Any) -> None:  # noqa: ANN401 - as the method
+        def mutated(self: Any, renames: Any) -> None:  # noqa: ANN401 - mirrors the patched method
             participants = self._state.participants
             before = {name: record.agents for name, record in participants.items()}
             carry_out(self, renames)
@@ -26,17 +26,17 @@ def two_hosts(patcher: Patcher) -> None:
                 record = participants[name]
                 record.agents = tuple(sorted({*record.agents, *agents}))
 
-        return generous
+        return mutated
 
     patcher.method(Adoptions, "carry_out", make)
 
 
 def left_on_the_way(patcher: Patcher) -> None:
-    """Messages in flight to an agent that has moved are not delivered."""
+    """Messages in flight to a moved agent are not delivered."""
     from participant.runtime.persistence.epochs.loader import EpochLoader
 
     def make(load: Any) -> Any:  # noqa: ANN401 - the patched method
-        def forgetful(self: Any, host: Any, source: str, snapshot: Any, saved: Any, sources: Any, order: Any) -> None:  # noqa: ANN401 - as the method
+        def forgetful(self: Any, host: Any, source: str, snapshot: Any, saved: Any, sources: Any, order: Any) -> None:  # noqa: ANN401 - mirrors the patched method
             if source != self._participant:
                 sources = sources._replace(flying={})
             load(self, host, source, snapshot, saved, sources, order)
@@ -47,43 +47,43 @@ def left_on_the_way(patcher: Patcher) -> None:
 
 
 def names_on_the_way(patcher: Patcher) -> None:
-    """Messages in flight keep the old names of renamed agents."""
+    """In-flight messages keep the old names of renamed agents."""
     from participant.runtime.persistence.epochs import sources
 
     patcher.method(sources, "renamed_delivery", lambda _: lambda delivery, _renames: delivery)
 
 
 def names_of_one_rollback(patcher: Patcher) -> None:
-    """Only the renames of the newest rollback count, even if the next rollback goes to an older epoch."""
+    """Only the latest rollback's renames apply, even to an older epoch."""
     from coordinator.ledger.lineage import Lineage
 
     def make(_names_since: Any) -> Any:  # noqa: ANN401 - the patched method
-        def narrow(self: Any, epoch: int, agents: Any) -> dict[str, str]:  # noqa: ANN401 - as the method
+        def mutated(self: Any, epoch: int, agents: Any) -> dict[str, str]:  # noqa: ANN401 - mirrors the patched method
             del epoch
             record = self._state.rollback
             return {} if record is None else {old: new for old, new in record.renames if old in agents}
 
-        return narrow
+        return mutated
 
     patcher.method(Lineage, "names_since", make)
 
 
 def map_unchecked(patcher: Patcher) -> None:
-    """A map of renames is not checked."""
+    """A rename map is not validated."""
     import coordinator.leader.rollbacks as recovery
 
     patcher.method(recovery, "rename_problem", lambda _: lambda *_args: "")
 
 
 def given_is_lost(patcher: Patcher) -> None:
-    """A host that comes back loses agents that it had taken. Their former host may not have them either."""
+    """A restarted host loses the agents that it had adopted."""
     from coordinator.ledger.registration import Registration
 
     patcher.method(Registration, "_has_again", lambda _: lambda _self, _known, _command: ())
 
 
 def given_up_unasked(patcher: Patcher) -> None:
-    """A restore that an operator requests gives up all agents that no participant hosts."""
+    """A restore abandons unhosted agents without the operator's consent."""
     from coordinator.leader.rollbacks import Rollbacks
 
     def make(requested: Any) -> Any:  # noqa: ANN401 - the patched method
@@ -93,67 +93,69 @@ def given_up_unasked(patcher: Patcher) -> None:
 
 
 def begun_as_before(patcher: Patcher) -> None:
-    """An agent that was given up starts again with its old identity."""
+    """An abandoned agent restarts with its old identity."""
     from coordinator.ledger.rollbacks import Rollbacks
 
     patcher.method(Rollbacks, "_note_over", lambda _: lambda _self, _command: None)
 
 
 def behind_its_sender(patcher: Patcher) -> None:
-    """The heir of a host passes on messages that wait for an agent, even if their sender has moved to another one."""
+    """Unrouted messages go to the lost host's successor instead of moving with their sender."""
     from participant.runtime.persistence.epochs import sources
 
     patcher.method(sources, "goes_on_here", lambda _: lambda held, _me, _senders, *, heir: list(held) if heir else [])
 
 
 def policy_ignored(patcher: Patcher) -> None:
-    """No code is patched: the simulated coordinator's policy goes to older epochs by itself, although the operator forbade that."""
+    """A rollback falls back to an older epoch although the policy forbids it."""
+    # There is nothing to patch: the simulated coordinator checks for this mutant when it builds its policy.
     del patcher
 
 
 def input_of_two_hosts(patcher: Patcher) -> None:
-    """Input that an agent has received through another participant is delivered again."""
+    """Input that an agent received through another host is delivered again."""
     from participant.logs.inputs import HadInputs
 
     def make(add: Any) -> Any:  # noqa: ANN401 - the patched method
-        def credulous(self: Any, message: Any) -> bool:  # noqa: ANN401 - as the method
+        def mutated(self: Any, message: Any) -> bool:  # noqa: ANN401 - mirrors the patched method
             add(self, message)
             return True
 
-        return credulous
+        return mutated
 
     patcher.method(HadInputs, "add", make)
 
 
 def input_had_forgotten(patcher: Patcher) -> None:
-    """A cut does not record which input its agents have received."""
+    """A cut does not record which inputs its agents have received."""
     from participant.logs.inputs import HadInputs
 
     patcher.method(HadInputs, "blocks", lambda _: lambda _self: ())
 
 
 def input_stays_away(patcher: Patcher) -> None:
-    """A participant that comes back after others took its agents does not replay the input that it had acknowledged."""
+    """A host that returns after a takeover does not replay its acknowledged input."""
     from participant.logs.inputs import InputIndex
 
     patcher.method(InputIndex, "position_since", lambda _: lambda _self, _ancestry, end: end)
 
 
 def renamed_anew(patcher: Patcher) -> None:
-    """A renamed agent that starts again does its work under its new name."""
+    """A renamed agent that restarts derives step ids from its new name."""
     from protocol.restore.ancestry import Ancestry
 
-    undone_at_own_place(patcher)  # else what it did is found by its arguments, under any name
+    # Otherwise the agent's earlier steps are still found by their arguments, under any name.
+    undone_at_own_place(patcher)
     patcher.method(Ancestry, "first_name", lambda _: lambda _self, agent: agent)
 
 
 def input_misnamed(patcher: Patcher) -> None:
-    """Replayed input goes to the agent that has the old name now."""
+    """Replayed input goes to the agent that now has its target's old name."""
     from protocol.restore.ancestry import Ancestry
 
     patcher.method(Ancestry, "called", lambda _: lambda _self, agent, _incarnation: agent)
 
 
 def migrations_untried(patcher: Patcher) -> None:
-    """A migration that raises for all agents of a kind counts as the trouble of each single one."""
+    """A host gets shards although its migration raises for all their agents."""
     patcher.method(compatibility, "unfit_kinds", lambda _: lambda tried: {})

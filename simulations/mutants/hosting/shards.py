@@ -1,4 +1,4 @@
-"""Planted bugs in agents on demand and their shards (`simulations.mutants.catalog`). The workload `customers` finds them."""
+"""Mutants of on-demand agents and the shards in which they move. The `customers` workload catches them."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ if TYPE_CHECKING:
 
 
 def works_on(patcher: Patcher) -> None:
-    """Agents of released shards go on."""
+    """Agents of released shards keep running."""
     from participant.runtime.execution.turns.scheduler import TurnScheduler
 
     patcher.method(TurnScheduler, "hold", lambda _: lambda _self, _shards: None)
@@ -20,11 +20,11 @@ def not_drained(patcher: Patcher) -> None:
     from coordinator.ledger.handovers import Handovers
 
     def make(go_on: Any) -> Any:  # noqa: ANN401 - the patched method
-        def hasty(self: Any, record: Any, epoch: Any) -> None:  # noqa: ANN401 - as the method
+        def mutated(self: Any, record: Any, epoch: Any) -> None:  # noqa: ANN401 - mirrors the patched method
             record.drained = True
             go_on(self, record, epoch)
 
-        return hasty
+        return mutated
 
     patcher.method(Handovers, "_go_on_releasing", make)
 
@@ -37,7 +37,7 @@ def sent_by_both(patcher: Patcher) -> None:
 
 
 def unlogged(patcher: Patcher) -> None:
-    """The log of turns does not say which shards are here."""
+    """The turn log does not record shard changes."""
     from participant.runtime.execution.turn_log.log import TurnLog
 
     patcher.method(TurnLog, "shards_changed", lambda _: lambda _self, _effect: None)
@@ -51,14 +51,14 @@ def never_released(patcher: Patcher) -> None:
 
 
 def begins_without_doubt(patcher: Patcher) -> None:
-    """An agent that begins again beside another effect ledger takes its steps for new."""
+    """An agent that is recreated with another effect ledger repeats its steps."""
     from participant.agents.persistence.shard_notes import ShardNotes
 
     patcher.method(ShardNotes, "ledgers", lambda _: lambda _self, _agent: [])
 
 
 def begins_without_undone(patcher: Patcher) -> None:
-    """An agent that begins again does not learn what its undone turns did."""
+    """An agent that is recreated after a rollback ignores the steps of its undone turns."""
     from participant.runtime.execution.steps.places import Places
 
     patcher.method(Places, "add_host", lambda _: lambda _self, _host: None)

@@ -1,4 +1,7 @@
-"""Mutants of failover without application code (`participant.agents.persistence.carried`). The workload `routine` catches them."""
+"""Mutants of failover to a host that lacks an agent's class and so *carries* its state as undecoded bytes.
+
+The `routine` workload catches them.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ if TYPE_CHECKING:
 
 
 def failover_needs_code(patcher: Patcher) -> None:
-    """A stand-in refuses agents whose class its host lacks."""
+    """A recovery worker rejects agents whose class its host lacks."""
 
     def refuse(_self: MissingKind, agent: str) -> None:
         raise RecoveryError(f"this code has no class for {agent}")
@@ -30,7 +33,7 @@ def carried_turns_lost(patcher: Patcher) -> None:
 
 def carried_state_unsaved(patcher: Patcher) -> None:
     """An epoch saves the empty fields of the local class instead of the carried state."""
-    patcher.method(capture, "freeze_agent", lambda freeze: lambda *given: freeze(*given)._replace(carried=None))
+    patcher.method(capture, "freeze_agent", lambda freeze: lambda *args: freeze(*args)._replace(carried=None))
 
 
 def newer_state_refused(patcher: Patcher) -> None:

@@ -1,4 +1,4 @@
-"""Planted bugs in `cleancut recover`. The workload `fleet` finds them."""
+"""Mutants of `cleancut recover`, which rebuilds the coordinators' ledger. The `fleet` workload catches them."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ STEPS_LOST: Final = (Fault(kind="recover", at_ns=3 * SECOND, for_ns=200 * MS, nt
 
 
 def gap_unmarked(patcher: Patcher) -> None:
-    """No gap is opened."""
+    """`recover` does not record that the database has lost steps."""
     patcher.method(recovery, "mark_gap", lambda _: lambda state, found, at: None)
 
 
 def logs_given_up(patcher: Patcher) -> None:
-    """Everybody goes back, although all logs are whole."""
+    """`recover` discards intact logs and rolls back."""
     patcher.method(recovery, "_is_up_to_date", lambda _: lambda state, newest, seen: False)

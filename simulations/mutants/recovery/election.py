@@ -1,4 +1,4 @@
-"""Planted bugs in the election and the commits of a ledger in a database. The workload `one-url` finds them."""
+"""Mutants of the election and the commits of a ledger in a database. The workload `one-url` finds them."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ if TYPE_CHECKING:
 
 
 def lease_unchecked(patcher: Patcher) -> None:
-    """The statement that writes asks only whether its writer has all entries."""
+    """The database accepts a write from a replaced leader."""
     patcher.method(LedgerTables, "allows", lambda _: lambda self, values: self.head["last"] == values["old_last"])
 
 
 def beat_unchecked(patcher: Patcher) -> None:
-    """The statement that writes compares only the term, so one that is sent again counts again."""
+    """A retried ledger write is applied twice."""
     patcher.method(LedgerTables, "allows", lambda _: lambda self, values: self.head["term"] == values["old_term"])
 
 
@@ -33,7 +33,7 @@ def refusal_believed(patcher: Patcher) -> None:
 
 
 def never_lapses(patcher: Patcher) -> None:
-    """A leader whose statement hangs goes on leading."""
+    """A leader whose database statement hangs never steps down."""
 
     def make(send: Any) -> Any:
         async def without_timer(self: RowGroup, write: Any) -> Any:
@@ -55,17 +55,17 @@ def taken_early(patcher: Patcher) -> None:
 
 
 def gap_ignored(patcher: Patcher) -> None:
-    """A follower that was away applies the entries that are left, without the dump."""
+    """A lagging follower skips compacted entries without loading the ledger snapshot."""
     patcher.method(Found, "continues", lambda _: lambda self, last, chain: True)
 
 
 def rows_kept(patcher: Patcher) -> None:
-    """A dump deletes no entries."""
+    """A ledger snapshot does not compact old entries."""
     patcher.method(LedgerRows, "write", lambda send: lambda self, write: send(self, write._replace(forget=0)))
 
 
 def stays_with_leader(patcher: Patcher) -> None:
-    """A worker never turns to a second leader."""
+    """A worker never switches to a new leader."""
     patcher.method(LeaderNews, "tell", lambda tell: lambda self, news: self.last.leader or tell(self, news))
 
 

@@ -1,4 +1,4 @@
-"""Planted bugs in effect leases."""
+"""Mutants of effect leases, which stop a partitioned host from starting steps before others take over its agents."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ if TYPE_CHECKING:
 
 
 def never_ends(patcher: Patcher) -> None:
-    """A lease holds for ever."""
+    """A partitioned host's lease never expires."""
     patcher.method(EffectLease, "holds", lambda _: lambda self, now: True)
 
 
 def fence_unseen(patcher: Patcher) -> None:
-    """Any answer of the store renews the lease."""
+    """A lease is renewed although the store is fenced for a later incarnation."""
     patcher.method(lease, "is_fenced", lambda _: lambda store, incarnation: False)
 
 
 def always_lenient(patcher: Patcher) -> None:
-    """Participants go on without an answer, although others take their agents."""
+    """Steps continue without leader or store although takeover is enabled."""
     patcher.method(EffectLeases, "rule", lambda _: property(lambda self: "lenient"))
 
 
@@ -33,7 +33,7 @@ def not_outwaited(patcher: Patcher) -> None:
 
 
 def vouched_for_ever(patcher: Patcher) -> None:
-    """The leader's word to a host never runs out."""
+    """The leader's permission for a host to serve clients never expires."""
     patcher.method(EffectLease, "is_vouched", lambda _: lambda self, now: True)
 
 

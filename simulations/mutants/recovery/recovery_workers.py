@@ -1,4 +1,7 @@
-"""Planted bugs in the log and the effect ledger in PostgreSQL, and in going on from a lost host's log. The workload `fleet` finds them."""
+"""Mutants of logs and effect ledgers in PostgreSQL, and of recovery workers. The `fleet` workload catches them.
+
+A recovery worker runs inside another host, replays a lost participant's log and hands its agents over.
+"""
 
 from __future__ import annotations
 
@@ -26,32 +29,32 @@ RESTORES: Final = tuple(Fault(kind="restore-in-step", at_ns=at * SECOND, for_ns=
 
 
 def not_awaited(patcher: Patcher) -> None:
-    """A rollback gives a lost member up while its stand-in starts."""
+    """A rollback abandons a lost host while its recovery worker is starting."""
     patcher.method(StandIns, "expected", lambda _: lambda self, participant: False)
 
 
 def never_ordered(patcher: Patcher) -> None:
-    """Nobody reads the log of a lost host."""
+    """No host recovers a lost host's log."""
     patcher.method(ParticipantRecord, "log_waits", lambda _: property(lambda self: False))
 
 
 def log_not_begun(patcher: Patcher) -> None:
-    """A stand-in is not told with what a new member has begun."""
+    """Losing a worker before its log is initialized causes a rollback."""
     patcher.method(StandIns, "_as_new", lambda _: lambda self, record: None)
 
 
 def log_begun_twice(patcher: Patcher) -> None:
-    """A stand-in writes a first base over the one that is there."""
+    """A recovery worker reinitializes a log that has turns."""
     patcher.method(unbegun, "lacks_base", lambda _: lambda *_: True)
 
 
 def outage_unseen(patcher: Patcher) -> None:
-    """A follower takes a round that has failed for an answer of the database."""
-    patcher.method(Vigil, "saw", lambda saw: lambda *given, ours, failed: saw(*given, ours=ours, failed=False))
+    """A follower mistakes a database outage for a failure of the leader's worker."""
+    patcher.method(Vigil, "saw", lambda saw: lambda *args, ours, failed: saw(*args, ours=ours, failed=False))
 
 
 def writer_unchecked(patcher: Patcher) -> None:
-    """A host that was replaced takes a refused commit for made."""
+    """A replaced host treats a rejected commit as successful."""
 
     def make(commit: Any) -> Any:
         def unchecked(*arguments: Any) -> Any:
@@ -70,7 +73,7 @@ def broken_commit_believed(patcher: Patcher) -> None:
     """A commit whose connection has broken is not sent again."""
 
     def make(attempt: Any) -> Any:
-        def believing(self: Database, statement: str, values: dict[str, object]) -> Any:
+        def mutated(self: Database, statement: str, values: dict[str, object]) -> Any:
             was_open = self._connection.is_open
             try:
                 return attempt(self, statement, values)
@@ -79,7 +82,7 @@ def broken_commit_believed(patcher: Patcher) -> None:
                     raise
                 return [(None,)]
 
-        return believing
+        return mutated
 
     patcher.method(Database, "_attempt", make)
 
@@ -98,12 +101,12 @@ def other_row_ignored(patcher: Patcher) -> None:
 
 
 def fence_raised_early(patcher: Patcher) -> None:
-    """The first host that gets its restore order raises the fence of steps."""
+    """The first host to receive a restore command fences the effect ledger."""
     patcher.method(PostgresEffects, "follow", lambda _: lambda self, has_begun: None)
 
 
 def arrival_forgotten(patcher: Patcher) -> None:
-    """A process cannot go on if agents were placed on it that its log lacks."""
+    """Losing a host just as it receives agents causes a rollback."""
 
     def make(has: Any) -> Any:
         return lambda known, resumption: resumption.resumed == known.resumed and has(known, resumption)

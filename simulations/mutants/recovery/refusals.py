@@ -1,4 +1,4 @@
-"""Planted bugs by which an operator is refused for a race that the leader can wait out."""
+"""Mutants that reject an operator's request because of a race that the leader should wait out."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ if TYPE_CHECKING:
 
 
 def behind_seal(patcher: Patcher) -> None:
-    """The operator gets the ledger's refusal of a rollback that a seal has overtaken."""
+    """A restore is rejected if an epoch is sealed concurrently."""
     patcher.method(leader, "OVERTAKEN", lambda codes: codes - {"sealed-open"})
 
 
 def behind_join(patcher: Patcher) -> None:
-    """The operator gets the ledger's refusal of a rollback that a registration or a loss has overtaken."""
+    """A restore is rejected if the membership changes concurrently."""
     patcher.method(leader, "OVERTAKEN", lambda codes: codes - {"membership-changed"})
 
 
 def trigger_impatient(patcher: Patcher) -> None:
-    """A trigger gets a listed refusal, but before its condition holds."""
+    """An epoch trigger is rejected instead of waiting for a join or rollback."""
     patcher.method(leader.Leader, "_settles", lambda _: lambda _self: False)

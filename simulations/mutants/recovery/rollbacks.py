@@ -1,4 +1,7 @@
-"""Planted bugs in rollbacks (`simulations.mutants.catalog`). Worlds with recovery find them."""
+"""Mutants of rollbacks, which restore all participants from an epoch and start a new incarnation.
+
+Runs with `Options.recovery` catch them. Names such as M_NOFENCE are the same bugs in the model in `tests/model`.
+"""
 
 from __future__ import annotations
 
@@ -11,22 +14,24 @@ if TYPE_CHECKING:
 
 
 def not_handed_over(patcher: Patcher) -> None:
-    """Messages in flight at the cut are not delivered."""
+    """In-flight messages are not restored."""
     from participant.agents.hosting.host import AgentHost
 
     patcher.method(
         AgentHost,
         "come_back",
-        lambda come_back: lambda self, cluster, what, _flying, **more: come_back(self, cluster, what, (), **more),
+        lambda come_back: lambda self, cluster, what, _flying, **kwargs: come_back(self, cluster, what, (), **kwargs),
     )
 
 
 def handed_over_twice(patcher: Patcher) -> None:
-    """Messages in flight at the cut are delivered twice."""
+    """In-flight messages are restored twice."""
     from participant.agents.hosting.host import AgentHost
 
     def make(come_back: Any) -> Any:  # noqa: ANN401 - the patched method
-        return lambda self, cluster, what, flying, **more: come_back(self, cluster, what, [*flying, *flying], **more)
+        return lambda self, cluster, what, flying, **kwargs: come_back(
+            self, cluster, what, [*flying, *flying], **kwargs
+        )
 
     patcher.method(AgentHost, "come_back", make)
 
@@ -42,14 +47,14 @@ def timers_lost(patcher: Patcher) -> None:
 
 
 def state_kept(patcher: Patcher) -> None:
-    """An agent keeps its state instead of the epoch's."""
+    """An agent keeps its current state in a rollback."""
     from participant.state.cells import ObjectCell, PlainCell
     from participant.state.keyed_state import KeyedState
 
     def make(load: Any) -> Any:  # noqa: ANN401 - the patched method
         del load
 
-        def keep(self: Any, segments: Any, removed: Any, allowed: Any) -> None:  # noqa: ANN401 - as the method
+        def keep(self: Any, segments: Any, removed: Any, allowed: Any) -> None:  # noqa: ANN401 - mirrors the patched method
             """Does not change the state."""
 
         return keep
@@ -59,11 +64,11 @@ def state_kept(patcher: Patcher) -> None:
 
 
 def not_acknowledged_again(patcher: Patcher) -> None:
-    """A repeated restore order is not answered (the model's M_NOREACK)."""
+    """A repeated restore command is not acknowledged (the model's M_NOREACK)."""
     from participant.machine.machine import ParticipantMachine
 
     def make(ordered: Any) -> Any:  # noqa: ANN401 - the patched method
-        def silent(self: Any, message: Any, now: Any, out: Any) -> None:  # noqa: ANN401 - as the method
+        def silent(self: Any, message: Any, now: Any, out: Any) -> None:  # noqa: ANN401 - mirrors the patched method
             if not self._gate.repeated(message.incarnation):
                 ordered(self, message, now, out)
 
@@ -73,11 +78,11 @@ def not_acknowledged_again(patcher: Patcher) -> None:
 
 
 def begun_early(patcher: Patcher) -> None:
-    """The incarnation begins when only the first members have their parts."""
+    """An incarnation starts before all members are restored."""
     from coordinator.ledger.rollbacks import Rollbacks
 
     def make(restored: Any) -> Any:  # noqa: ANN401 - the patched method
-        def early(self: Any, command: Any) -> Any:  # noqa: ANN401 - as the method
+        def early(self: Any, command: Any) -> Any:  # noqa: ANN401 - mirrors the patched method
             result = restored(self, command)
             record = self._state.rollback
             if result["ok"] and record.state == "restoring":
@@ -90,25 +95,25 @@ def begun_early(patcher: Patcher) -> None:
 
 
 def not_fenced(patcher: Patcher) -> None:
-    """Restore orders leave before the stores are fenced (the model's M_FENCELATE)."""
+    """Restore commands are sent before the store is fenced (the model's M_FENCELATE)."""
     from coordinator.leader.rollbacks import Rollbacks
 
     def make(begin: Any) -> Any:  # noqa: ANN401 - the patched method
-        def hasty(self: Any, *arguments: Any) -> None:  # noqa: ANN401 - as the method
+        def mutated(self: Any, *arguments: Any) -> None:  # noqa: ANN401 - mirrors the patched method
             begin(self, *arguments)
             self._fences = ()
 
-        return hasty
+        return mutated
 
     patcher.method(Rollbacks, "begin", make)
 
 
 def old_incarnation_taken(patcher: Patcher) -> None:
-    """Frames of an older incarnation are accepted (the model's M_NOFENCE)."""
+    """Frames from an older incarnation are accepted (the model's M_NOFENCE)."""
     from participant.machine.receiver import Receiver
 
     def make(arrived: Any) -> Any:  # noqa: ANN401 - the patched method
-        def lenient(self: Any, header: Any, body: Any, now: Any, out: Any) -> None:  # noqa: ANN401 - as the method
+        def lenient(self: Any, header: Any, body: Any, now: Any, out: Any) -> None:  # noqa: ANN401 - mirrors the patched method
             incarnation = self._streams.incarnation
             if header.incarnation < incarnation:
                 header = msgspec.structs.replace(header, incarnation=incarnation)
@@ -120,37 +125,37 @@ def old_incarnation_taken(patcher: Patcher) -> None:
 
 
 def sealed_passed_over(patcher: Patcher) -> None:
-    """A rollback goes to the epoch before one that is sealed."""
+    """A rollback uses the incarnation's starting epoch instead of its newest."""
     from coordinator.ledger.lineage import Lineage
 
     patcher.method(Lineage, "recovery_epoch", lambda _: property(lambda self: self._state.base))
 
 
 def left_as_it_was(patcher: Patcher) -> None:
-    """Recorded epochs and their channels outlive the incarnation."""
+    """Channel state survives a rollback."""
     from participant.machine.machine import ParticipantMachine
 
     def make(enter: Any) -> Any:  # noqa: ANN401 - the patched method
-        def careless(self: Any, incarnation: Any, newest_epoch: Any, out: Any) -> None:  # noqa: ANN401 - as the method
+        def mutated(self: Any, incarnation: Any, newest_epoch: Any, out: Any) -> None:  # noqa: ANN401 - mirrors the patched method
             peers = dict(self._streams.peers)
             topology = self.topology
             enter(self, incarnation, newest_epoch, out)
             if topology is not None:
                 self._streams.peers = peers
 
-        return careless
+        return mutated
 
     patcher.method(ParticipantMachine, "_enter", make)
 
 
 def incarnation_in_memory(patcher: Patcher) -> None:
-    """A participant does not write its new incarnation to the disk, so the fence is only in memory."""
+    """A participant does not persist its new incarnation."""
     from participant.machine.machine import ParticipantMachine
 
     def make(persist: Any) -> Any:  # noqa: ANN401 - the patched method
         del persist
 
-        def forgetful(self: Any, incarnation: int, now: Any, out: Any) -> None:  # noqa: ANN401 - as the method
+        def forgetful(self: Any, incarnation: int, now: Any, out: Any) -> None:  # noqa: ANN401 - mirrors the patched method
             self._incarnation_persisted(incarnation, now, out)
 
         return forgetful
@@ -159,41 +164,41 @@ def incarnation_in_memory(patcher: Patcher) -> None:
 
 
 def any_session(patcher: Patcher) -> None:
-    """A participant obeys orders for other sessions (the model's M_NOBOOT: no session in orders)."""
+    """A participant executes commands addressed to other sessions (the model's M_NOBOOT)."""
     from participant.machine.machine import ParticipantMachine
     from protocol.control.messages import Registered, RegisterRefused
 
     def make(arrived: Any) -> Any:  # noqa: ANN401 - the patched method
-        def obedient(self: Any, message: Any, now: Any, out: Any) -> None:  # noqa: ANN401 - as the method
+        def mutated(self: Any, message: Any, now: Any, out: Any) -> None:  # noqa: ANN401 - mirrors the patched method
             if not isinstance(message, Registered | RegisterRefused):
                 message = msgspec.structs.replace(message, session=self.session)
             arrived(self, message, now, out)
 
-        return obedient
+        return mutated
 
     patcher.method(ParticipantMachine, "_control_arrived", make)
 
 
 def newer_dropped(patcher: Patcher) -> None:
-    """Frames of a newer incarnation are dropped (the model's M_DROPFUTURE)."""
+    """Frames from a newer incarnation are dropped (the model's M_DROPFUTURE)."""
     from participant.machine.receiver import Receiver
 
     def make(arrived: Any) -> Any:  # noqa: ANN401 - the patched method
-        def deaf(self: Any, header: Any, body: Any, now: Any, out: Any) -> None:  # noqa: ANN401 - as the method
+        def mutated(self: Any, header: Any, body: Any, now: Any, out: Any) -> None:  # noqa: ANN401 - mirrors the patched method
             if header.incarnation == self._streams.incarnation and self._streams.topology is not None:
                 arrived(self, header, body, now, out)
 
-        return deaf
+        return mutated
 
     patcher.method(Receiver, "frame_arrived", make)
 
 
 def restored_again(patcher: Patcher) -> None:
-    """A repeated restore order is carried out again."""
+    """A repeated restore command is executed again."""
     from participant.machine.incarnation import IncarnationGate
 
     def make(repeated: Any) -> Any:  # noqa: ANN401 - the patched method
-        def forgetful(self: Any, incarnation: int) -> bool:  # noqa: ANN401 - as the method
+        def forgetful(self: Any, incarnation: int) -> bool:  # noqa: ANN401 - mirrors the patched method
             if self.order is not None and self.order.incarnation == incarnation and self.answer is not None:
                 self.entered = min(self.entered, incarnation - 1)
                 return False
@@ -210,21 +215,21 @@ def timers_twice(patcher: Patcher) -> None:
 
     def make(load: Any) -> Any:  # noqa: ANN401 - the patched method
         return lambda self, fields, **parts: load(
-            self, fields, **{**parts, "timers": [each for each in parts["timers"] for _ in range(2)]}
+            self, fields, **{**parts, "timers": [timer for timer in parts["timers"] for _ in range(2)]}
         )
 
     patcher.method(AgentHost, "load", make)
 
 
 def timers_by_wall_clock(patcher: Patcher) -> None:
-    """How old timers are is the difference of two leaders' wall clocks."""
+    """After a rollback, timer ages are computed from two leaders' wall clocks."""
     from coordinator.leader.restoring import Restoring
 
     patcher.method(Restoring, "_elapsed_ns", lambda _: lambda _self, record, _now: record.elapsed_ns)
 
 
 def no_way_further_back(patcher: Patcher) -> None:
-    """A rollback to an unreadable epoch is tried again for ever."""
+    """A rollback to an unreadable epoch is tried again forever."""
     from coordinator.leader.restore_points import RestorePoints
 
     patcher.method(

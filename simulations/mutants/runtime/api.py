@@ -1,4 +1,4 @@
-"""Planted bugs in the HTTP API and its clients."""
+"""Mutants of the HTTP API and its clients."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ if TYPE_CHECKING:
 
 
 def new_token(patcher: Patcher) -> None:
-    """A client that has made a token itself makes another one for each attempt."""
+    """A client generates a new idempotency key for each attempt."""
     from participant.runtime.api.calling.api_link import ApiLink
 
     def make(open_: Any) -> Any:
-        def forgetful(self: ApiLink, method: str, path: str, *, body: Any = None, **more: Any) -> Any:
+        def forgetful(self: ApiLink, method: str, path: str, *, body: Any = None, **kwargs: Any) -> Any:
             if body and body.get("token", "").startswith("client-"):
                 body["token"] += "x"
-            return open_(self, method, path, body=body, **more)
+            return open_(self, method, path, body=body, **kwargs)
 
         return forgetful
 
@@ -33,7 +33,7 @@ def stream_from_start(patcher: Patcher) -> None:
 
 
 def silent_unnamed(patcher: Patcher) -> None:
-    """A participant that gives no answer counts as one that has nothing to list."""
+    """A listing treats an unresponsive participant as having no entries."""
     from coordinator.runtime.api.operator_requests import OperatorRequests
 
     def make(try_asking: Any) -> Any:

@@ -1,4 +1,4 @@
-"""Planted bugs in the drivers of participants and coordinators."""
+"""Mutants of the drivers, which feed events to the state machines and execute their effects."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def unheard_report(patcher: Patcher) -> None:
     from participant.runtime.persistence.epochs.writer import EpochWriter
 
     def make(upload: Any) -> Any:  # noqa: ANN401 - the patched method
-        def eager(self: EpochWriter, part: Any, key: str, data: bytes) -> Any:  # noqa: ANN401 - as the method
+        def eager(self: EpochWriter, part: Any, key: str, data: bytes) -> Any:  # noqa: ANN401 - mirrors the patched method
             upload(self, part, key, data)
             done = asyncio.get_running_loop().create_future()
             done.set_result(None)
@@ -27,21 +27,21 @@ def unheard_report(patcher: Patcher) -> None:
 
 
 def snapshot_before_packs(patcher: Patcher) -> None:
-    """A part is reported as soon as its local snapshot is durable, whatever has become of its packs."""
+    """A snapshot is reported before its packs are durable."""
     from participant.runtime.persistence.epochs.writer import EpochWriter
 
     def make(finish: Any) -> Any:  # noqa: ANN401 - the patched method
-        def hasty(self: EpochWriter, part: Any) -> Any:  # noqa: ANN401 - as the method
+        def mutated(self: EpochWriter, part: Any) -> Any:  # noqa: ANN401 - mirrors the patched method
             part.uploads.clear()
             return finish(self, part)
 
-        return hasty
+        return mutated
 
     patcher.method(EpochWriter, "_finish", make)
 
 
 def effects_reversed(patcher: Patcher) -> None:
-    """A participant carries out effects from right to left."""
+    """A participant executes state machine effects in reverse order."""
     from participant.runtime.lifecycle.driver import Driver
 
     def make(carry_out: Any) -> Any:  # noqa: ANN401 - the patched method
@@ -51,7 +51,7 @@ def effects_reversed(patcher: Patcher) -> None:
 
 
 def orders_reversed(patcher: Patcher) -> None:
-    """The coordinator's driver carries out effects from right to left."""
+    """A coordinator executes state machine effects in reverse order."""
     from coordinator.leader.leader import Leader
 
     def make(step: Any) -> Any:  # noqa: ANN401 - the patched method
@@ -61,25 +61,25 @@ def orders_reversed(patcher: Patcher) -> None:
 
 
 def replaced_kept(patcher: Patcher) -> None:
-    """The hub keeps the older connection of a session, although the machine orders it to close it."""
+    """The coordinator does not close a session's replaced connection."""
     from coordinator.runtime.participants.connections import CLOSE_ORDERED, CLOSE_REPLACED, Connection
 
     def make(close: Any) -> Any:  # noqa: ANN401 - the patched method
-        def deaf(self: Connection, code: int, reason: str) -> None:
+        def mutated(self: Connection, code: int, reason: str) -> None:
             if code not in {CLOSE_ORDERED, CLOSE_REPLACED}:
                 close(self, code, reason)
 
-        return deaf
+        return mutated
 
     patcher.method(Connection, "close", make)
 
 
 def store_awaited(patcher: Patcher) -> None:
-    """The leader waits for ever for a store that hangs."""
+    """The leader waits forever for a store that hangs."""
     from coordinator.runtime.driver import Driver
 
     def make(in_thread: Any) -> Any:  # noqa: ANN401 - the patched method
-        async def patient(self: Driver, work: Any, seconds: Any = None, *, threads: Any = None) -> Any:  # noqa: ANN401 - as the method
+        async def patient(self: Driver, work: Any, seconds: Any = None, *, threads: Any = None) -> Any:  # noqa: ANN401 - mirrors the patched method
             return await in_thread(self, work, 1e6, threads=threads)
 
         return patient
@@ -88,11 +88,11 @@ def store_awaited(patcher: Patcher) -> None:
 
 
 def timer_kept(patcher: Patcher) -> None:
-    """A timer that is set already is not moved to an earlier instant."""
+    """The coordinator's timer is not moved to an earlier deadline."""
     from coordinator.runtime.driver import Driver
 
     def make(set_timer: Any) -> Any:  # noqa: ANN401 - the patched method
-        def lazy(self: Driver, at: Any) -> None:  # noqa: ANN401 - as the method
+        def lazy(self: Driver, at: Any) -> None:  # noqa: ANN401 - mirrors the patched method
             if self._timer is None:
                 set_timer(self, max(at, self._clock.now() + 30_000_000_000))
 
@@ -102,7 +102,7 @@ def timer_kept(patcher: Patcher) -> None:
 
 
 def timer_unheard(patcher: Patcher) -> None:
-    """A participant's timer rings, but its machine is not called."""
+    """A participant's timer fires without notifying its state machine."""
     from participant.runtime.lifecycle.driver import Driver
 
     patcher.method(Driver, "_timer_fired", lambda _: lambda self: setattr(self, "_timer", None))
@@ -114,17 +114,17 @@ def failure_unheard(patcher: Patcher) -> None:
     from protocol.errors import StoreError
 
     def make(put: Any) -> Any:  # noqa: ANN401 - the patched method
-        def content(self: EpochWriter, key: str, data: bytes) -> None:
+        def mutated(self: EpochWriter, key: str, data: bytes) -> None:
             with suppress(StoreError):
                 put(self, key, data)
 
-        return content
+        return mutated
 
     patcher.method(EpochWriter, "_put_once", make)
 
 
 def lost_unsaid(patcher: Patcher) -> None:
-    """The hub forgets to tell the machine of connections that were lost."""
+    """Lost connections are not reported to the leader's state machine."""
     from coordinator.runtime.participants.connections import ParticipantHub
 
     def make(_: Any) -> Any:  # noqa: ANN401 - the patched method

@@ -1,4 +1,4 @@
-"""Planted bugs in the log's reader and in the transports."""
+"""Mutants of the log's reader and in the transports."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ if TYPE_CHECKING:
 
 
 def later_segments_unmissed(patcher: Patcher) -> None:
-    """A reader does not notice that segments were begun after it had listed the names."""
+    """A log reader misses segments created after it listed the directory."""
     from participant.logs.recovery import newest_first
     from participant.logs.segment import CorruptLog
     from participant.runtime.persistence.disk import log_files
 
     def make(segments_of: Any) -> Any:
-        def planted(*arguments: Any) -> Any:
+        def mutated(*arguments: Any) -> Any:
             try:
                 return segments_of(*arguments)
             except CorruptLog as error:
@@ -27,20 +27,20 @@ def later_segments_unmissed(patcher: Patcher) -> None:
                     raise
                 return list(newest_first(*arguments))[::-1]
 
-        return planted
+        return mutated
 
     patcher.method(log_files, "segments_of", make)
 
 
 def batches_uncut(patcher: Patcher) -> None:
-    """A batch comes whole if it has any record that was asked for."""
+    """A log reader returns records twice after compaction merges two segments."""
     from participant.runtime.persistence.disk import log_files
 
     patcher.method(log_files, "batch_of", lambda cut: lambda run, after, _: cut(run, after, None) and cut(run, 0, None))
 
 
 def names_tell_changes(patcher: Patcher) -> None:
-    """A reader takes a folder for unchanged if its files have the same names."""
+    """A log reader reports corruption if compaction changes files but not their names."""
     from participant.runtime.offline import folder_reader
 
     patcher.method(folder_reader, "_files_in", lambda files_in: lambda folder: sorted(files_in(folder)))
@@ -65,7 +65,7 @@ def any_key_opens(patcher: Patcher) -> None:
 
 
 def not_encrypted(patcher: Patcher) -> None:
-    """Frames get their tag, and stay readable."""
+    """Sealed frames are authenticated but not encrypted."""
     from participant.runtime.network.transports import sealed
 
     def make(cipher: Any) -> Any:

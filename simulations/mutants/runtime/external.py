@@ -1,4 +1,4 @@
-"""Planted bugs in steps, outputs, outside input and their logs. The workload `orders` finds them."""
+"""Mutants of steps, outputs, external input and their logs. The workload `orders` finds them."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ if TYPE_CHECKING:
 
 
 def claim_after_call(patcher: Patcher) -> None:
-    """A step is claimed only after it was done."""
+    """A step is claimed only after it has run."""
     from participant.effects.ledger import Claimed, Known
     from participant.runtime.execution.steps.attempts import StepCaller
 
     def make(perform: Any) -> Any:  # noqa: ANN401 - the patched method
         del perform
 
-        async def eager(self: Any, context: Any, _do: Any, _facts: Any, step: Any) -> Any:  # noqa: ANN401 - as the method
+        async def eager(self: Any, context: Any, _do: Any, _facts: Any, step: Any) -> Any:  # noqa: ANN401 - mirrors the patched method
             ledger, agent, call, token = self._ledger, step.agent, step.call, step.token
             known = await ledger.ask(lambda: ledger.backend.entry(token))
             if known is not None and known.ended:
@@ -42,7 +42,7 @@ def claim_after_call(patcher: Patcher) -> None:
 
 
 def token_of_chance(patcher: Patcher) -> None:
-    """A step gets a new token at each attempt."""
+    """A step gets a new id on each attempt."""
     import participant.runtime.execution.steps.dispatch as steps
 
     numbers = itertools.count()
@@ -58,11 +58,11 @@ def token_of_chance(patcher: Patcher) -> None:
 
 
 def ledger_rolls_back(patcher: Patcher) -> None:
-    """A rollback also rolls the effect ledger back."""
+    """A rollback also reverts the effect ledger."""
     from participant.effects.ledger import EffectLedger, Reopened
 
     def make(apply: Any) -> Any:  # noqa: ANN401 - the patched method
-        def forgetful(self: Any, change: Any) -> None:  # noqa: ANN401 - as the method
+        def forgetful(self: Any, change: Any) -> None:  # noqa: ANN401 - mirrors the patched method
             if isinstance(change, Reopened):
                 for entry in list(self.entries.values()):
                     if entry.closed_after >= change.base and entry.closed_in < change.incarnation:
@@ -75,30 +75,30 @@ def ledger_rolls_back(patcher: Patcher) -> None:
 
 
 def input_by_its_place(patcher: Patcher) -> None:
-    """An input's message is named after its place in the log."""
+    """An input's message id is derived from its log position."""
     from participant.logs.inputs import process_message_ids
     from participant.runtime.api.ingress.input_gate import InputGate
 
     def make(mint: Any) -> Any:  # noqa: ANN401 - the patched method
         del mint
-        return lambda self: next(process_message_ids(f"{self._core.id} {self.log._log.next}"))  # noqa: SLF001 - as the method
+        return lambda self: next(process_message_ids(f"{self._core.id} {self.log._log.next}"))  # noqa: SLF001 - mirrors the patched method
 
     patcher.method(InputGate, "_mint", make)
 
 
 def identity_is_the_name(patcher: Patcher) -> None:
-    """Clusters of one name get one identity."""
+    """Clusters with the same name get the same identity."""
     import simulations.world.storage.object_store as stores
 
     patcher.method(stores, "minted", lambda minted: lambda seed, cluster: minted(0 * seed, cluster))
 
 
 def undone_at_own_place(patcher: Patcher) -> None:
-    """What was done in undone turns is found at its own place alone."""
+    """Steps of undone turns are matched only by position."""
     from participant.runtime.execution.steps.runner import StepRunner
 
     def make(rolled_back: Any) -> Any:  # noqa: ANN401 - the patched method
-        def alone(self: Any, base: int, ancestry: Any = None, line: int = 0, shards: Any = None) -> None:  # noqa: ANN401 - as the method
+        def alone(self: Any, base: int, ancestry: Any = None, line: int = 0, shards: Any = None) -> None:  # noqa: ANN401 - mirrors the patched method
             del ancestry, line, shards
             rolled_back(self, base)
 
@@ -108,15 +108,15 @@ def undone_at_own_place(patcher: Patcher) -> None:
 
 
 def undone_of_any_arguments(patcher: Patcher) -> None:
-    """A step gets what an undone one did, whatever that was for."""
+    """A step reuses an undone step's result regardless of its arguments."""
     from participant.effects.undone import UndoneEffects
 
     def make(match: Any) -> Any:  # noqa: ANN401 - the patched method
-        def generous(self: Any, wanted: Any, *, again: bool) -> Any:  # noqa: ANN401 - as the method
+        def mutated(self: Any, wanted: Any, *, again: bool) -> Any:  # noqa: ANN401 - mirrors the patched method
             found = [entry for entry in self._left.values() if entry.name == wanted.name and entry.ended]
             return (found[0], "") if found and again else match(self, wanted, again=again)
 
-        return generous
+        return mutated
 
     patcher.method(UndoneEffects, "_match", make)
 
@@ -139,7 +139,7 @@ def log_without_sync(patcher: Patcher) -> None:
     from participant.runtime.persistence.disk.log_files import LogFiles
 
     def make(write: Any) -> Any:  # noqa: ANN401 - the patched method
-        def hasty(self: Any, *, sync: bool) -> None:  # noqa: ANN401 - as the method
+        def mutated(self: Any, *, sync: bool) -> None:  # noqa: ANN401 - mirrors the patched method
             files = self._files
             self._files = NoSync(files)
             try:
@@ -147,7 +147,7 @@ def log_without_sync(patcher: Patcher) -> None:
             finally:
                 self._files = files
 
-        return hasty
+        return mutated
 
     patcher.method(LogFiles, "_write", make)
 
@@ -157,7 +157,7 @@ def acknowledged_at_once(patcher: Patcher) -> None:
     from participant.runtime.persistence.disk.log import LogPart
 
     def make(wait: Any) -> Any:  # noqa: ANN401 - the patched method
-        async def hasty(self: Any, number: int | None = None) -> None:  # noqa: ANN401 - as the method
+        async def hasty(self: Any, number: int | None = None) -> None:  # noqa: ANN401 - mirrors the patched method
             if self is self.log.turns:
                 await wait(self, number)
             self.log.start()
@@ -165,7 +165,7 @@ def acknowledged_at_once(patcher: Patcher) -> None:
         return hasty
 
     def keep(_: Any) -> Any:  # noqa: ANN401 - the patched method
-        async def hasty(self: Any, *records: bytes) -> None:  # noqa: ANN401 - as the method
+        async def hasty(self: Any, *records: bytes) -> None:  # noqa: ANN401 - mirrors the patched method
             self.append(*records)
 
         return hasty
@@ -175,11 +175,11 @@ def acknowledged_at_once(patcher: Patcher) -> None:
 
 
 def released_at_emit(patcher: Patcher) -> None:
-    """An output leaves as soon as its turn commits, before any epoch."""
+    """An output is released when its turn commits, before any epoch."""
     from participant.machine.outbox import Outbox, OutputsEmitted
 
     def make(step: Any) -> Any:  # noqa: ANN401 - the patched method
-        def eager(self: Any, event: Any, now: Any) -> Any:  # noqa: ANN401 - as the method
+        def eager(self: Any, event: Any, now: Any) -> Any:  # noqa: ANN401 - mirrors the patched method
             out = list(step(self, event, now))
             if isinstance(event, OutputsEmitted):
                 self._release(self.newest, now, out)
@@ -191,11 +191,11 @@ def released_at_emit(patcher: Patcher) -> None:
 
 
 def released_by_the_newest(patcher: Patcher) -> None:
-    """A commit releases all outputs so far, also those that were emitted after the cut."""
+    """An epoch's commit releases outputs emitted after its cut."""
     from participant.machine.outbox import EpochCommitted, Outbox
 
     def make(step: Any) -> Any:  # noqa: ANN401 - the patched method
-        def eager(self: Any, event: Any, now: Any) -> Any:  # noqa: ANN401 - as the method
+        def eager(self: Any, event: Any, now: Any) -> Any:  # noqa: ANN401 - mirrors the patched method
             if isinstance(event, EpochCommitted):
                 self._cuts[event.epoch] = self.newest
             return step(self, event, now)
@@ -206,7 +206,7 @@ def released_by_the_newest(patcher: Patcher) -> None:
 
 
 def outputs_forgotten(patcher: Patcher) -> None:
-    """A restore drops the outputs that the epoch holds."""
+    """A restore drops the epoch's pending outputs."""
     from participant.machine.outbox import Outbox, OutputsRestored
 
     def make(step: Any) -> Any:  # noqa: ANN401 - the patched method
@@ -216,27 +216,27 @@ def outputs_forgotten(patcher: Patcher) -> None:
 
 
 def sinks_unfenced(patcher: Patcher) -> None:
-    """Before restore orders leave, only the store is fenced, and not the sinks."""
+    """Restore commands are sent before the sinks are fenced."""
     from coordinator.leader.rollbacks import Rollbacks
 
     def make(begin: Any) -> Any:  # noqa: ANN401 - the patched method
-        def hasty(self: Any, *arguments: Any) -> None:  # noqa: ANN401 - as the method
+        def mutated(self: Any, *arguments: Any) -> None:  # noqa: ANN401 - mirrors the patched method
             begin(self, *arguments)
             self._fences = ("store",)
 
-        return hasty
+        return mutated
 
     patcher.method(Rollbacks, "begin", make)
 
 
 def input_not_replayed(patcher: Patcher) -> None:
-    """Acknowledged input that came after the cut is not replayed."""
+    """Acknowledged input is not replayed after a rollback."""
     from participant.runtime.api.ingress.input_log import InputLog
 
     def make(replay: Any) -> Any:  # noqa: ANN401 - the patched method
         del replay
 
-        async def nothing(self: Any, ticket: int) -> int:  # noqa: ANN401 - as the method
+        async def nothing(self: Any, ticket: int) -> int:  # noqa: ANN401 - mirrors the patched method
             self._demand(ticket)
             self.position = self._log.next - 1
             return 0
@@ -247,11 +247,11 @@ def input_not_replayed(patcher: Patcher) -> None:
 
 
 def owner_unchecked(patcher: Patcher) -> None:
-    """A writer of a log does not check whether it still owns the folder."""
+    """A log writer does not check that it still owns the log."""
     from participant.runtime.persistence.disk.log_files import LogFiles
 
     def make(write: Any) -> Any:  # noqa: ANN401 - the patched method
-        def trusting(self: Any, runs: Any, *, sync: bool) -> None:  # noqa: ANN401 - as the method
+        def trusting(self: Any, runs: Any, *, sync: bool) -> None:  # noqa: ANN401 - mirrors the patched method
             owner, self._owner = self._owner, None
             try:
                 write(self, runs, sync=sync)
@@ -264,38 +264,38 @@ def owner_unchecked(patcher: Patcher) -> None:
 
 
 def word_overrides(patcher: Patcher) -> None:
-    """An operator's decision counts although the step has ended already."""
+    """An operator's decision overrides a step that has already finished."""
     from participant.effects.entries import State
     from participant.effects.ledger import EffectLedger
 
     def make(settle: Any) -> Any:  # noqa: ANN401 - the patched method
-        def obedient(self: Any, token: str, *arguments: Any, **more: Any) -> Any:  # noqa: ANN401 - as the method
+        def mutated(self: Any, token: str, *arguments: Any, **kwargs: Any) -> Any:  # noqa: ANN401 - mirrors the patched method
             entry = self.entries.get(token)
             if entry is not None and entry.ended:
                 self.entries[token] = msgspec.structs.replace(entry, state=State.CLAIMED)
-            return settle(self, token, *arguments, **more)
+            return settle(self, token, *arguments, **kwargs)
 
-        return obedient
+        return mutated
 
     patcher.method(EffectLedger, "settle", make)
 
 
 def fork_charges(patcher: Patcher) -> None:
-    """A fork in dry-run carries out its steps."""
+    """A dry-run fork executes its steps."""
     from participant.sinks.dry_run import DryRunEffects
 
     patcher.method(DryRunEffects, "claim", lambda _: lambda self, entry, fence: self._inner.claim(entry, fence))
 
 
 def fork_delivers(patcher: Patcher) -> None:
-    """A fork in dry-run writes to its program's sinks."""
+    """A dry-run fork writes to the real sinks."""
     from participant.sinks import dry_run
 
     patcher.method(dry_run, "dry_run_sinks", lambda _: lambda sinks, _folder: tuple(sinks))
 
 
 def older_copy_unnoticed(patcher: Patcher) -> None:
-    """A folder is taken for the newest one, whatever the coordinators know of it."""
+    """An outdated copy of a participant's disk is accepted as current."""
     from protocol.control.written import Written
 
     patcher.method(Written, "lacks", lambda _: lambda _self, other: False)

@@ -1,4 +1,4 @@
-"""Bugs in epochs that write only what has changed."""
+"""Mutants of incremental snapshots, which write only what has changed."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def never_repeated(patcher: Patcher) -> None:
 
 
 def timers_do_not_age(patcher: Patcher) -> None:
-    """Timers that were written for an earlier cut count from this one."""
+    """Timers in a reused snapshot are measured from the new cut."""
     patcher.method(LocalSnapshot, "timers_age", lambda _: lambda self, agent: 0)
 
 
@@ -49,12 +49,12 @@ def table_not_stored(patcher: Patcher) -> None:
 
 
 def head_believed(patcher: Patcher) -> None:
-    """The leader takes the head in each report, though it has never seen that the participant writes to its store."""
+    """The leader trusts a session's first report without reading its snapshot."""
     patcher.method(KnownObjects, "_is_believed", lambda _: lambda self, member: True)
 
 
 def head_forgotten(patcher: Patcher) -> None:
-    """The leader reads the heads of idle members in each epoch."""
+    """The leader rereads unchanged snapshots in every epoch."""
     patcher.method(KnownObjects, "_is_believed", lambda _: lambda self, member: False)
 
 

@@ -1,8 +1,9 @@
 """Checks that an epoch holds exactly the messages and states of its cut (invariants I1, I2 and I26).
 
-For each channel p->q of the manifest, *sent* is the list of messages that p's turns had sent when p recorded, and *received* the list that
-was in q's mailboxes when q recorded. *received* must be a part of *sent* (I2), and the stored channel state must be exactly the messages
-between (I1). Agents' fields, mailboxes and unrouted messages must be as they were at the same moment.
+For each channel p->q of the manifest, *sent* is the list of messages that p's turns had sent when p recorded, and
+*received* the list that was in q's mailboxes when q recorded. *received* must be a part of *sent* (I2), and the stored
+channel state must be exactly the messages between (I1). Agents' fields, mailboxes and unrouted messages must be as they
+were at the same moment.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ _encode = msgspec.msgpack.encode
 
 
 def cuts_of(ghost: GhostLog, manifest: Manifest) -> dict[str, GhostCut]:
-    """Participant -> its cut of the manifest's epoch, from the ghost log.
+    """Participant -> its cut of the manifest's epoch, from the ground truth.
 
     Raises:
         Violation: A member named there never recorded.
@@ -45,7 +46,7 @@ def cuts_of(ghost: GhostLog, manifest: Manifest) -> dict[str, GhostCut]:
 
 
 def check_channel_states(ghost: GhostLog, reader: EpochReader, forms: StateForms) -> int:
-    """Judge one manifest.
+    """Check one manifest.
 
     Returns:
         Messages in flight.
@@ -90,7 +91,8 @@ def check_channel_states(ghost: GhostLog, reader: EpochReader, forms: StateForms
             if expected_state and forms.stored(state.fields) != expected_state:
                 raise Violation(
                     "I26",
-                    f"epoch {epoch}, {agent}: {state.fields} stored, {msgspec.msgpack.decode(expected_state)} at the cut",
+                    f"epoch {epoch}, {agent}: {state.fields} stored, "
+                    f"{msgspec.msgpack.decode(expected_state)} at the cut",
                 )
             cut.failed[agent].check(f"epoch {epoch}, {agent}", Failed(tuple(reader.dead_letters(agent)), state.dead))
             if _bytes(reader.mailbox(agent)) != cut.mailboxes[agent]:

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 def check_conservation(cluster: SimulatedCluster, reader: EpochReader) -> None:
-    """Judge one manifest.
+    """Check one manifest.
 
     Raises:
         Violation: I5.

@@ -15,14 +15,14 @@ if TYPE_CHECKING:
     from simulations.cluster.participant import ParticipantLife
 
 
-def check_idle(life: ParticipantLife, message: AwaitMarkers) -> None:
+def check_idle(process: ParticipantLife, message: AwaitMarkers) -> None:
     """Check each incoming channel that the leader's message omits and thereby declares idle."""
-    cuts, topology = life.cluster.ghost.cuts, life.machine.topology
+    cuts, topology = process.cluster.ghost.cuts, process.machine.topology
     own_cut = cuts.get((message.session, message.epoch))
-    if own_cut is None or topology is None or own_cut.topology != topology.version or life.ghost.superseded:
+    if own_cut is None or topology is None or own_cut.topology != topology.version or process.ghost.superseded:
         return
     for member in topology.members:
-        stream = life.ghost.incoming.get(member.id)
+        stream = process.ghost.incoming.get(member.id)
         if stream is None or member.id in message.sources:
             continue
         cut = cuts.get((member.session, message.epoch))
@@ -33,4 +33,6 @@ def check_idle(life: ParticipantLife, message: AwaitMarkers) -> None:
             raise Violation(
                 "I60", f"epoch {message.epoch}, {stream}: called idle, {stream.delivered} of {sent} arrived"
             )
-        life.cluster.probes.hit("cut.idle_not_empty" if own_cut.received.get(stream, 0) < sent else "cut.idle_channel")
+        process.cluster.probes.hit(
+            "cut.idle_not_empty" if own_cut.received.get(stream, 0) < sent else "cut.idle_channel"
+        )

@@ -21,7 +21,7 @@ class StartedWith(NamedTuple):
 
 
 def check_membership(started: StartedWith, manifest: Manifest) -> None:
-    """Judge one manifest.
+    """Check one manifest.
 
     Raises:
         Violation: I7.

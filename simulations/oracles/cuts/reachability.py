@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 def check_reachable(cluster: SimulatedCluster, reader: EpochReader) -> None:
-    """Judge one manifest.
+    """Check one manifest.
 
     Raises:
         Violation: I4.
@@ -38,33 +38,35 @@ def check_reachable(cluster: SimulatedCluster, reader: EpochReader) -> None:
     members = {lineage_of[member.session]: member.participant for member in manifest.members}
     sent: dict[Stream, int] = {}
     received: dict[Stream, int] = {}
-    lives = cluster.ghost.lives
-    balances = {lineage_of[member.session]: beginning(cluster, lives[member.session]) for member in manifest.members}
+    processes = cluster.ghost.lives
+    balances = {
+        lineage_of[member.session]: beginning(cluster, processes[member.session]) for member in manifest.members
+    }
     cut: set[int] = set()
     post_cut_events: list[tuple[str, Stream, int, int]] = []
-    for kind, line, stream, first, count in cluster.ghost.history:
+    for kind, lineage, stream, first, count in cluster.ghost.history:
         if kind == "cut":
             if first == epoch:
-                cut.add(line)
+                cut.add(lineage)
             continue
         assert stream is not None, "a message without a stream"
         if stream.incarnation != manifest.incarnation:
             continue  # events of an older incarnation were undone, except for what the epoch holds
-        if line in cut:
+        if lineage in cut:
             post_cut_events.append((kind, stream, first, count))
             continue
         _apply(epoch, kind, stream, first, count, sent, received, "before the cut")
-        if line in balances:
+        if lineage in balances:
             amount = sum(map(workload.carried_bytes, stream.sent[first : first + count]))
-            balances[line] += amount if kind == "recv" else -amount
+            balances[lineage] += amount if kind == "recv" else -amount
     _compare(cluster, reader, members, balances, sent, received)
     for kind, stream, first, count in post_cut_events:
         _apply(epoch, kind, stream, first, count, sent, received, "after the cut")
 
 
-def beginning(cluster: SimulatedCluster, life: GhostLife) -> int:
+def beginning(cluster: SimulatedCluster, process: GhostLife) -> int:
     """Return a process's opening share of the conserved total, plus that of agents handed over to it since."""
-    return cluster.workload.share(life.name) if life.opening is None else life.opening + life.arrived
+    return cluster.workload.share(process.name) if process.opening is None else process.opening + process.arrived
 
 
 def _apply(
@@ -98,7 +100,7 @@ def _compare(
     received: dict[Stream, int],
 ) -> None:
     manifest, workload = reader.manifest, cluster.workload
-    lineages = {participant: line for line, participant in members.items()}
+    lineages = {participant: lineage for lineage, participant in members.items()}
     for channel in manifest.channels:
         stream = cluster.ghost.stream(
             channel.source,

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class Side(NamedTuple):
-    """One side of a talk at a cut."""
+    """One side of a conversation at a cut."""
 
     who: str
     known: int
@@ -30,7 +30,7 @@ class Side(NamedTuple):
 
 
 class OnItsWay(NamedTuple):
-    """An utterance on its way."""
+    """An utterance in flight."""
 
     to: str
     number: int
@@ -38,10 +38,10 @@ class OnItsWay(NamedTuple):
 
 
 def check_talk(epoch: int, name: str, one: Side, other: Side, on_its_way: Sequence[OnItsWay], *, turns: bool) -> None:
-    """Judge one talk at one cut.
+    """Check one conversation at one cut.
 
     Args:
-        epoch: For the text.
+        epoch: Context for the failure message.
         name: The conversation's name.
         one: One side; in a lecture, the speaker.
         other: The other side.

@@ -1,6 +1,6 @@
 """Checks a cut with vector clocks: VC_p[q] <= VC_q[q] for all participants p and q (invariant I3).
 
-The clocks tick at turns and deliveries and travel with messages in the ghost log; no position of a channel is used.
+The clocks tick at turns and deliveries and travel with messages in the ground truth; no position of a channel is used.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 def check_vector_clocks(ghost: GhostLog, manifest: Manifest) -> None:
-    """Judge one manifest.
+    """Check one manifest.
 
     Raises:
         Violation: I3.

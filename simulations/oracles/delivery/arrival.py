@@ -1,6 +1,6 @@
 """Checks that numbered messages reach their receiver once, in order and intact (invariant I6).
 
-A receiver counts errors in its own state. This judge reads the counts at each cut.
+A receiver counts errors in its own state. This oracle reads the counts at each cut.
 """
 
 from __future__ import annotations
@@ -43,10 +43,10 @@ def arrived(next_of: MutableMapping[int, int], gaps: MutableMapping[str, int], s
 
 
 def check_arrival(where: str, fields: dict[str, Any]) -> None:
-    """Judge a receiver's recorded state.
+    """Check a receiver's recorded state.
 
     Args:
-        where: For the text.
+        where: Context for the failure message.
         fields: With ``gaps``, and counts ``late``, ``twice``, ``spoiled``.
 
     Raises:

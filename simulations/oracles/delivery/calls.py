@@ -50,7 +50,7 @@ class CallJudge:
             self._noted.append(Violation(invariant, otherwise))
 
     def raise_noted(self) -> None:
-        """Raise the first violation that was noted."""
+        """Raise the first violation that was recorded."""
         if self._noted:
             raise self._noted[0]
 
@@ -121,7 +121,9 @@ class CallJudge:
         """
 
         def waiting() -> list[str]:
-            hosts = {str(host.id): host for life in cluster.lives.values() if life.alive for host in life.hosts}
+            hosts = {
+                str(host.id): host for process in cluster.lives.values() if process.alive for host in process.hosts
+            }
             return [name for name, host in hosts.items() if host.unhandled() or host.timers or host.journals]
 
         if not cluster.world.run(cluster.world.now + ANSWERED_NS, until=lambda: not waiting()):

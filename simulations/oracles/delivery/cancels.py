@@ -128,7 +128,7 @@ class CancelJudge:
         self.expect(tool == "model" or first == token, f"{tool} of {run.name} happens as {first} and as {token}")
 
     def check_end(self, ends: Mapping[str, str]) -> None:
-        """Judge how the jobs have ended, by the states of their agents.
+        """Check how the jobs have ended, by the states of their agents.
 
         Raises:
             Violation: I47.

@@ -62,7 +62,7 @@ class Failed(NamedTuple):
 
 
 class FailureJudge:
-    """The judge of one run.
+    """The oracle's state for one run.
 
     Args:
         job: The type of the workload's messages, with `origin` and `number`.
@@ -82,20 +82,25 @@ class FailureJudge:
         """(incarnation, dead letter) for each decision that was reported as durable."""
 
     def raise_noted(self) -> None:
-        """Raise the first violation that was noted."""
+        """Raise the first violation that was recorded."""
         if self._noted:
             raise self._noted[0]
 
-    def attempt(self, life: ParticipantLife, ctx: Context, backoff: Backoff) -> None:
+    def attempt(self, process: ParticipantLife, ctx: Context, backoff: Backoff) -> None:
         """Check that a retry waited for its backoff, unless a restart or rollback intervened."""
-        key = (life.ghost.session, life.ghost.incarnation, ctx.message_id)
-        before, self._attempts[key] = self._attempts.get(key), life.now
+        key = (process.ghost.session, process.ghost.incarnation, ctx.message_id)
+        before, self._attempts[key] = self._attempts.get(key), process.now
         if ctx.attempt == 1:
             return
         if before is None:
-            life.cluster.probes.hit("retry.after_restart")
-        elif life.now - before + 1 < min(backoff.first * backoff.factor ** (ctx.attempt - 2), backoff.maximum) * SECOND:
-            self._noted.append(Violation("I41", f"{ctx.self_id}: attempt {ctx.attempt} after {life.now - before} ns"))
+            process.cluster.probes.hit("retry.after_restart")
+        elif (
+            process.now - before + 1
+            < min(backoff.first * backoff.factor ** (ctx.attempt - 2), backoff.maximum) * SECOND
+        ):
+            self._noted.append(
+                Violation("I41", f"{ctx.self_id}: attempt {ctx.attempt} after {process.now - before} ns")
+            )
 
     def carried_out(self, what: str, token: str) -> None:
         """Check that the external service performs an action under only one step id."""
@@ -103,21 +108,21 @@ class FailureJudge:
             self._noted.append(Violation("I29", f"{what} was done with token {self._tokens[what]} and with {token}"))
 
     async def decided(
-        self, life: ParticipantLife, decision: DecideLetters | ResumeAgent, letters: Sequence[Letter]
+        self, process: ParticipantLife, decision: DecideLetters | ResumeAgent, letters: Sequence[Letter]
     ) -> None:
         """Pass an operator's decision on, and judge the answer.
 
         Raises:
             Violation: I42.
         """
-        cluster, session, incarnation = life.cluster, life.ghost.session, life.ghost.incarnation
+        cluster, session, incarnation = process.cluster, process.ghost.session, process.ghost.incarnation
         probe = "agent.resumed"
         if isinstance(decision, DecideLetters):
             probe = "letter.retried" if decision.retry else "letter.dropped"
             if not decision.retry:
                 self._dropped.update(self._named(letter.message) for letter in letters)
         earlier = set(cluster.ghost.cuts)
-        answer = await life.consult(decision)
+        answer = await process.consult(decision)
         if answer.code or not (result := msgspec.json.decode(answer.body))["count"]:
             return
         cluster.probes.hit(probe if result["durable"] else "letter.decision_not_durable")
@@ -126,20 +131,20 @@ class FailureJudge:
         self._promised.update((incarnation, letter) for letter in letters)
         later_epochs = [cut[1] for cut in cluster.ghost.cuts if cut[0] == session and cut not in earlier]
         if not cluster.options.turns and "committed" not in map(cluster.oracles.history.states.get, later_epochs):
-            raise Violation("I42", f"{life.name} calls {decision} durable, and no committed epoch has it")
+            raise Violation("I42", f"{process.name} calls {decision} durable, and no committed epoch has it")
 
-    def begins(self, life: ParticipantLife) -> None:
+    def begins(self, process: ParticipantLife) -> None:
         """When agents start, check that no dead letter has returned after a durable decision in this incarnation."""
-        for letter in (letter for host in life.hosts for letter in host.letters.all()):
-            life.cluster.probes.hit("letter.came_back")
-            if (life.ghost.incarnation, letter) in self._promised:
-                self._noted.append(Violation("I42", f"{life.name}: dead letter {letter.message.id.hex()} is back"))
+        for letter in (letter for host in process.hosts for letter in host.letters.all()):
+            process.cluster.probes.hit("letter.came_back")
+            if (process.ghost.incarnation, letter) in self._promised:
+                self._noted.append(Violation("I42", f"{process.name}: dead letter {letter.message.id.hex()} is back"))
 
     def check_epoch(self, reader: EpochReader) -> None:
-        """Each job that an agent gave itself is handled, waits, is a dead letter, or was dropped. No job is there twice.
+        """Check that no job is duplicated, and that each self-sent job is handled, queued, dead-lettered or dropped.
 
         Raises:
-            Violation: I41, or one that was noted.
+            Violation: I41, or one that was recorded.
         """
         self.raise_noted()
         for agent in reader.agents():
@@ -164,7 +169,7 @@ class FailureJudge:
         """
 
         def troubled() -> list[str]:
-            hosts = (host for life in cluster.lives.values() if life.alive for host in life.hosts)
+            hosts = (host for process in cluster.lives.values() if process.alive for host in process.hosts)
             return [host.id for host in hosts if host.dead or host.letters or host.mailbox or host.retries]
 
         if not cluster.world.run(cluster.world.now + MENDED_NS, until=lambda: not troubled()):

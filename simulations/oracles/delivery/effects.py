@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 def check_effects(
     cluster: SimulatedCluster, effects: Effects, reader: EpochReader, agent: str, fields: dict[str, Any]
 ) -> None:
-    """Judge one agent of one manifest.
+    """Check one agent of one manifest.
 
     Args:
         cluster: The simulated cluster.
@@ -36,8 +36,8 @@ def check_effects(
         Violation: I29.
     """
     cut = cuts_of(cluster.ghost, reader.manifest)[reader.host_of(agent)]
-    life = cluster.ghost.lives[cut.session]
-    done = effects.by_agent.get((effects.origin(life.boot_id), agent), [])
+    process = cluster.ghost.lives[cut.session]
+    done = effects.by_agent.get((effects.origin(process.boot_id), agent), [])
     running = [bytes(envelope.id) for envelope in reader.mailbox(agent)[:1]]
     check_recorded(f"epoch {reader.manifest.epoch}, {agent}", done, fields, at=cut.at, running=running)
 
@@ -48,7 +48,7 @@ def check_recorded(
     """Compare a recorded state with the effects of its agent.
 
     Args:
-        where: For the text.
+        where: Context for the failure message.
         done: The effects that the agent has performed so far.
         fields: With ``calls`` and ``receipts``.
         at: Instant of the cut.

@@ -24,19 +24,19 @@ class FormerHosts:
         self._asked: dict[str, tuple[int, str]] = {}
         """Agent -> the newest incarnation in which the bank was asked about a step of it, and by whom."""
 
-    def asks(self, life: ParticipantLife) -> None:
+    def asks(self, process: ParticipantLife) -> None:
         """Record that a resolver queries the bank."""
         agent = _agent()
-        self._asked[agent] = max(self._asked.get(agent, (0, "")), (int(life.machine.incarnation), life.name))
+        self._asked[agent] = max(self._asked.get(agent, (0, "")), (int(process.machine.incarnation), process.name))
 
-    def charges(self, life: ParticipantLife, order: str) -> None:
+    def charges(self, process: ParticipantLife, order: str) -> None:
         """Check an outgoing non-repeatable charge. Fails the event loop, since raising would only fail the step."""
         incarnation, host = self._asked.get(_agent(), (0, ""))
-        if life.machine.incarnation < incarnation and life.name != host:
-            life.loop.fail(
+        if process.machine.incarnation < incarnation and process.name != host:
+            process.loop.fail(
                 Violation(
                     "I46",
-                    f"{life.name} charges {order} for {_agent()} in incarnation {life.machine.incarnation}, "
+                    f"{process.name} charges {order} for {_agent()} in incarnation {process.machine.incarnation}, "
                     f"after {host} has asked the bank about that agent in incarnation {incarnation}",
                 )
             )
@@ -49,16 +49,18 @@ class FormerWriters:
         self._asked: dict[str, ParticipantLife] = {}
         """Step id -> the process that last queried the bank about it."""
 
-    def asks(self, life: ParticipantLife, token: str) -> None:
+    def asks(self, process: ParticipantLife, token: str) -> None:
         """Record that a resolver queries the bank."""
-        self._asked[token] = life
+        self._asked[token] = process
 
-    def charges(self, life: ParticipantLife, token: str) -> None:
+    def charges(self, process: ParticipantLife, token: str) -> None:
         """Check that a replaced process does not charge after its successor has queried the bank."""
-        other, writer = self._asked.get(token, life), life.cluster.disk_of(life.name).owner
-        if other is not life and writer is not None and writer.session > life.ghost.session:
-            text = f"{life.name} has been replaced, and charges {token} after {other.name} has asked the bank about it"
-            life.loop.fail(Violation("I46", text))
+        other, writer = self._asked.get(token, process), process.cluster.disk_of(process.name).owner
+        if other is not process and writer is not None and writer.session > process.ghost.session:
+            text = (
+                f"{process.name} has been replaced, and charges {token} after {other.name} has asked the bank about it"
+            )
+            process.loop.fail(Violation("I46", text))
 
 
 def _agent() -> str:

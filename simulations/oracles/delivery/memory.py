@@ -19,17 +19,17 @@ MESSAGE_MAX: Final = 2_000
 """Bytes of one message, its envelope included."""
 
 
-def held_up_bytes(life: ParticipantLife) -> int:
+def held_up_bytes(process: ParticipantLife) -> int:
     """Return the bytes that cannot be sent because their target is unhosted or unreachable."""
-    peers = life.machine.router.peers()
-    return life.machine.unrouted_bytes + sum(peer.outgoing_bytes for peer in peers if not peer.connected)
+    peers = process.machine.router.peers()
+    return process.machine.unrouted_bytes + sum(peer.outgoing_bytes for peer in peers if not peer.connected)
 
 
-def check_memory(life: ParticipantLife, limit: int, *, growth: int, bounded: bool = True, held_up: int = 0) -> None:
-    """Judge one participant now.
+def check_memory(process: ParticipantLife, limit: int, *, growth: int, bounded: bool = True, held_up: int = 0) -> None:
+    """Check one participant now.
 
     Args:
-        life: The participant's process.
+        process: The participant's process.
         limit: Maximum bytes in flight at which an input is still accepted.
         growth: A message may grow by this factor while it is passed on.
         bounded: All of its input comes from outside; False: only the sums are looked at.
@@ -38,18 +38,18 @@ def check_memory(life: ParticipantLife, limit: int, *, growth: int, bounded: boo
     Raises:
         Violation: I33.
     """
-    machine, scheduler = life.machine, life.scheduler
-    mailboxes = sum(len(data) for host in life.hosts for _, data in host.unhandled())
-    peers = machine._streams.peers.values()  # noqa: SLF001 - no interface tells
+    machine, scheduler = process.machine, process.scheduler
+    mailboxes = sum(len(data) for host in process.hosts for _, data in host.unhandled())
+    peers = machine._streams.peers.values()  # noqa: SLF001 - not exposed publicly
     check_sums(
-        life.name,
+        process.name,
         {
             "in mailboxes": (scheduler.mailbox_bytes, mailboxes),
             "in channels": (machine.outgoing_bytes, sum(peer.outgoing_bytes for peer in peers)),
         },
     )
     if bounded:
-        check_bound(life.name, life.in_flight_bytes, growth * (limit + MESSAGE_MAX) + held_up)
+        check_bound(process.name, process.in_flight_bytes, growth * (limit + MESSAGE_MAX) + held_up)
 
 
 def check_sums(name: str, sums: dict[str, tuple[int, int]]) -> None:

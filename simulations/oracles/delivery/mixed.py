@@ -46,7 +46,7 @@ class Asked(NamedTuple):
 
 
 class MixedJudge(SameWayJudge):
-    """The judge of one simulated run."""
+    """The oracle's state for one run."""
 
     def __init__(self, cluster: SimulatedCluster) -> None:
         super().__init__(cluster)
@@ -74,15 +74,15 @@ class MixedJudge(SameWayJudge):
 
     # --- handlers -----------------------------------------------------------------------------------------------------
 
-    def job_begins(self, life: ParticipantLife, job: str, attempt: int, handler: str) -> JobRun:
+    def job_begins(self, process: ParticipantLife, job: str, attempt: int, handler: str) -> JobRun:
         """Record the start of a handler run."""
         self.last_sign, self._handlers[job] = self._world.now, handler
         text = f"a job fails at each attempt, although its services work: {job}, {handler}"
         self.require(attempt <= ATTEMPTS_MAX, "P10", text)
-        where, incarnation = self._hits.get(job, (life.name, 0))
-        if where != life.name and incarnation < life.ghost.incarnation and not self._has_tidied(job):
-            # The manual's limit: after a rollback that moves its agent, an order may be too late for a turn that has no record
-            # of it. That record is certain only once the tidying has reached the world.
+        where, incarnation = self._hits.get(job, (process.name, 0))
+        if where != process.name and incarnation < process.ghost.incarnation and not self._has_tidied(job):
+            # Documented limit: after a rollback moves the agent, its turn may start before the request arrives from
+            # the former host's log. Only cleanup that had an external effect proves that the turn has recorded it.
             self.cancels.jobs[job].hit = False
         return self.cancels.begins(job)
 
@@ -135,11 +135,11 @@ class MixedJudge(SameWayJudge):
 
     # --- users --------------------------------------------------------------------------------------------------------
 
-    def hit(self, life: ParticipantLife, job: str) -> None:
+    def hit(self, process: ParticipantLife, job: str) -> None:
         """Record that an acknowledged cancellation matched this job."""
-        if not life.machine.router.is_here(self.cancels.jobs[job].agent):
+        if not process.machine.router.is_here(self.cancels.jobs[job].agent):
             return  # the manual's limit: the order follows its agent to the next host, where the turn may begin first
-        self._hits[job] = life.name, life.ghost.incarnation
+        self._hits[job] = process.name, process.ghost.incarnation
         self.cancels.hit(job)
 
     def question_listed(self, text: str, token: str) -> None:
@@ -147,10 +147,10 @@ class MixedJudge(SameWayJudge):
         first = self._questions.setdefault(text, token)
         self.require(first == token, "P11", f"a question changes its token: {text!r} had {first}, and has {token}")
 
-    def replied(self, life: ParticipantLife, job: str, reply: bytes) -> None:
+    def replied(self, process: ParticipantLife, job: str, reply: bytes) -> None:
         """Record the reply that a user received."""
-        life.cluster.probes.hit("mixed.replied")
-        self._replies[job] = msgspec.msgpack.decode(reply), life.ghost.incarnation
+        process.cluster.probes.hit("mixed.replied")
+        self._replies[job] = msgspec.msgpack.decode(reply), process.ghost.incarnation
 
     # --- the end ------------------------------------------------------------------------------------------------------
 
@@ -160,13 +160,13 @@ class MixedJudge(SameWayJudge):
         return "; ".join(f"{agent} in {newest[agent]}" if agent in newest else agent for agent in agents)
 
     def check_end(self, ends: Mapping[str, str], replies: Mapping[str, str]) -> None:
-        """Judge how the jobs have ended, by the states of their desks.
+        """Check how the jobs have ended, by the states of their desks.
 
         Raises:
             Violation: I45, I47.
         """
         for job, (reply, incarnation) in self._replies.items():
-            # With logs of turns a rollback may undo replies. I31 judges whether there was a reason for it.
+            # With turn logs a rollback may undo replies. I31 judges whether there was a reason for it.
             excused = self._options.turns and incarnation < self._cluster.oracles.history.incarnation
             if replies.get(job) != reply and not excused:
                 raise Violation("I45", f"an answer is undone: {job} had {reply!r}, and has {replies.get(job)!r}")

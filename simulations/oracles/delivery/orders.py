@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 def check_orders(where: str, fields: dict[str, Any], orders: Orders) -> None:
-    """Judge one desk's state.
+    """Check one desk's state.
 
     Raises:
         Violation: I6, I29.
@@ -82,9 +82,9 @@ def demand_orders(cluster: SimulatedCluster, orders: Orders) -> None:
         host.id: {
             name: dict(value) if isinstance(value, list) else value for name, value in agent_fields(host.agent).items()
         }
-        for life in cluster.lives.values()
-        if life.member
-        for host in life.hosts
+        for process in cluster.lives.values()
+        if process.member
+        for host in process.hosts
         if host.id.startswith("desk/")
     }
     for name, fields in desks.items():

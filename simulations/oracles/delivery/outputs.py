@@ -27,28 +27,28 @@ class Outputs:
     def __init__(self) -> None:
         self.cluster: SimulatedCluster
         self._emitted: dict[str, list[tuple[tuple[int, int], int]]] = {}
-        """Token -> (line and incarnation, number among its outputs), for each time that it was emitted."""
+        """Token -> (lineage and incarnation, number among its outputs), for each time that it was emitted."""
         self._counts: dict[tuple[int, int], int] = {}
         self._cuts: dict[tuple[int, int], list[tuple[int, int]]] = {}
-        """(line, incarnation) -> (epoch, outputs before its cut)."""
+        """(lineage, incarnation) -> (epoch, outputs before its cut)."""
         self._taken: dict[tuple[int, int], int] = {}
-        """(line, incarnation) -> highest number of its outputs that a sink has."""
+        """(lineage, incarnation) -> highest number of its outputs that a sink has."""
         self.entered = 0
         """Newest incarnation that a participant has entered."""
         self.withheld: dict[str, None] = {}
         """Tokens of work that was rolled back before an epoch had it. They are removed when the work is done again."""
 
-    def count(self, line: int, incarnation: int) -> int:
-        """How many outputs a line has emitted."""
-        return self._counts.get((line, incarnation), 0)
+    def count(self, lineage: int, incarnation: int) -> int:
+        """How many outputs a lineage has emitted."""
+        return self._counts.get((lineage, incarnation), 0)
 
-    def taken_of(self, line: int, incarnation: int) -> int:
+    def taken_of(self, lineage: int, incarnation: int) -> int:
         """Return the highest output number of a lineage that a sink has accepted."""
-        return self._taken.get((line, incarnation), 0)
+        return self._taken.get((lineage, incarnation), 0)
 
-    def forget(self, line: int, incarnation: int, kept: int) -> None:
+    def forget(self, lineage: int, incarnation: int, kept: int) -> None:
         """Discard all but the first `kept` outputs of a lineage, because a crash lost the rest from its log."""
-        emitter = (line, incarnation)
+        emitter = (lineage, incarnation)
         if self._counts.get(emitter, 0) == kept:
             return
         self._counts[emitter] = kept
@@ -59,22 +59,22 @@ class Outputs:
             else:
                 del self._emitted[token]
 
-    def emitted(self, line: int, incarnation: int, outputs: Sequence[tuple[bytes, str, bytes]]) -> None:
+    def emitted(self, lineage: int, incarnation: int, outputs: Sequence[tuple[bytes, str, bytes]]) -> None:
         """Record the outputs of a committed turn, as (id, sink, payload)."""
-        emitter = (line, incarnation)
+        emitter = (lineage, incarnation)
         for identity, sink, _ in outputs:
             count = self._counts[emitter] = self._counts.get(emitter, 0) + 1
             token = output_token(self.cluster.identity, sink, identity)
             self._emitted.setdefault(token, []).append((emitter, count))
 
-    def cut(self, line: int, incarnation: int, epoch: int) -> None:
+    def cut(self, lineage: int, incarnation: int, epoch: int) -> None:
         """Record how many outputs precede a cut."""
-        emitter = (line, incarnation)
+        emitter = (lineage, incarnation)
         self._cuts.setdefault(emitter, []).append((epoch, self._counts.get(emitter, 0)))
 
-    def halted(self, line: int, incarnation: int) -> None:
+    def halted(self, lineage: int, incarnation: int) -> None:
         """Hit a coverage probe if a rollback discards an uncommitted output."""
-        emitter = (line, incarnation)
+        emitter = (lineage, incarnation)
         for token, emits in self._emitted.items():
             if emits[-1][0] == emitter and not self._is_committed(token):
                 self.cluster.probes.hit("output.withheld")
@@ -99,7 +99,7 @@ class Outputs:
         """
         emits = self._emitted.get(output.token)
         if self.cluster.options.turns and emits:
-            # Whether a crash undoes it is judged when its participant comes back from the log.
+            # Whether a crash undoes it is checked when its participant comes back from the log.
             emitter, number = emits[-1]
             self._taken[emitter] = max(self._taken.get(emitter, 0), number)
         elif not self._is_committed(output.token):

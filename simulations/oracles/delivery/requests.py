@@ -30,7 +30,7 @@ _FOR_AGENT: Final = re.compile(r"\w+ /v1/agents/(.+)/(messages|replies)\b")
 
 
 class RequestJudge:
-    """The judge of one run."""
+    """The oracle's state for one run."""
 
     def __init__(self, cluster: SimulatedCluster) -> None:
         self._cluster = cluster
@@ -49,10 +49,10 @@ class RequestJudge:
         successor = self._successor(server, unquote(match[1])) if match and isinstance(server, ParticipantLife) else ""
         return partial(self._answered, server, request, successor, STRANGER.encode() in data)
 
-    def _successor(self, life: ParticipantLife, agent: str) -> str:
+    def _successor(self, process: ParticipantLife, agent: str) -> str:
         """Return the host that runs this agent in a later incarnation, or "" if there is none."""
         for other in self._cluster.lives.values():
-            later = other.alive and other.member and other.machine.incarnation > life.machine.incarnation
+            later = other.alive and other.member and other.machine.incarnation > process.machine.incarnation
             if later and other.machine.router.is_here(agent):
                 return other.name
         return ""

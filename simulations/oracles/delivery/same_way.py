@@ -80,9 +80,9 @@ class SeenSoFar(NamedTuple):
 class TurnRun:
     """What one run of a turn has seen."""
 
-    def __init__(self, judge: SameWayJudge, life: ParticipantLife, ctx: Context, job: str, known: _Job) -> None:
+    def __init__(self, judge: SameWayJudge, process: ParticipantLife, ctx: Context, job: str, known: _Job) -> None:
         self._judge = judge
-        self._life = life
+        self._life = process
         self._ctx = ctx
         self.job = job
         self.known = known
@@ -141,10 +141,12 @@ class TurnRun:
 
     def _end(self, position: str, outcome: str) -> None:
         known, index = self.known, len(self.ends)
-        life = self._life
-        life.cluster.trace.note(life.now, life.name, "Saw", f"{self.job} run {self.number}: {position} {outcome}")
+        process = self._life
+        process.cluster.trace.note(
+            process.now, process.name, "Saw", f"{self.job} run {self.number}: {position} {outcome}"
+        )
         if self.number > known.bound_by and index < len(known.ends):
-            life.cluster.probes.hit("way.seen_again")
+            process.cluster.probes.hit("way.seen_again")
             self._expect(
                 known.ends[index] == (position, outcome),
                 f"sees {(position, outcome)} as end {index}; run {known.bound_by} saw {known.ends[index]}",
@@ -161,7 +163,7 @@ class TurnRun:
 
 
 class SameWayJudge:
-    """The judge of one simulated run."""
+    """The oracle's state for one run."""
 
     def __init__(self, cluster: SimulatedCluster) -> None:
         self._cluster = cluster
@@ -172,12 +174,12 @@ class SameWayJudge:
         self._broken = False
         self._random = stream(cluster.options.seed, "same way judge")
 
-    def begins(self, life: ParticipantLife, ctx: Context, job: str, handler: str) -> TurnRun:
+    def begins(self, process: ParticipantLife, ctx: Context, job: str, handler: str) -> TurnRun:
         """Record the start of a run. `handler` describes its code for failure messages."""
         known = self._jobs.setdefault(job, _Job(handler))
         known.runs += 1
-        life.cluster.trace.note(life.now, life.name, "Runs", f"{job} run {known.runs}: {handler}")
-        return TurnRun(self, life, ctx, job, known)
+        process.cluster.trace.note(process.now, process.name, "Runs", f"{job} run {known.runs}: {handler}")
+        return TurnRun(self, process, ctx, job, known)
 
     def reached_outside(self, caller: SeenSoFar) -> None:
         """Make a caller's observations binding, because a tool was called or a user read its question."""
@@ -228,17 +230,17 @@ class _Uncommitted:
         return self._part.durable < self._last
 
 
-def _unsynced(life: ParticipantLife) -> Sequence[Unsynced | _Uncommitted]:
+def _unsynced(process: ParticipantLife) -> Sequence[Unsynced | _Uncommitted]:
     """Return the writes to this process's step log that are not yet durable."""
-    options = life.cluster.options
-    if options.turns and options.database and life.driver is not None and life.driver.log is not None:
-        return [_Uncommitted(life.driver.log.effects)]
+    options = process.cluster.options
+    if options.turns and options.database and process.driver is not None and process.driver.log is not None:
+        return [_Uncommitted(process.driver.log.effects)]
     if not options.turns or options.elsewhere:  # then agents move, and share an effect ledger
         return []
-    if life.folder is not None and life.folder.is_replaced():
-        life.cluster.probes.hit("way.result_of_the_replaced")
+    if process.folder is not None and process.folder.is_replaced():
+        process.cluster.probes.hit("way.result_of_the_replaced")
         return [Unsynced(lost=True)]
-    return life.cluster.disk_of(life.name).files(LOG_NAME).unsynced()
+    return process.cluster.disk_of(process.name).files(LOG_NAME).unsynced()
 
 
 def _fail(violation: Violation) -> None:

@@ -45,28 +45,28 @@ class Seals:
         self._newest: dict[str, tuple[str, bytes]] = {}
         """Target -> the source of the newest frame for it, and that frame."""
 
-    def watch(self, life: ParticipantLife, wire: Any) -> None:  # noqa: ANN401 - a SealedTransport, whose methods are replaced
+    def watch(self, process: ParticipantLife, wire: Any) -> None:  # noqa: ANN401 - a SealedTransport, whose methods are replaced
         """Intercept both sides of a process's `SealedTransport`. Its sink must already be set."""
-        probe, sink, seal, unseal = self._cluster.probes.hit, wire._sink, wire.send, wire.frame_received  # noqa: SLF001 - no interface tells
+        probe, sink, seal, unseal = self._cluster.probes.hit, wire._sink, wire.send, wire.frame_received  # noqa: SLF001 - not exposed publicly
         key, opened = key_of(wire.address), list[bytes]()
         nonces: set[bytes] = set()
 
         def fail(text: str) -> None:
-            life.loop.fail(Violation("P13", f"{life.name} {text}"))
+            process.loop.fail(Violation("P13", f"{process.name} {text}"))
 
         def send(peer: str, frame: bytes) -> bool:
             if not seal(peer, frame):
                 return False
-            sealed, body = wire.inner.sent, HEADER_BYTES + len(life.name) + len(peer)
+            sealed, body = wire.inner.sent, HEADER_BYTES + len(process.name) + len(peer)
             if len(clear := frame[body:-MAC_BYTES][:64]) >= _TELLING_BYTES and clear in sealed:
                 fail(f"sends a frame to {peer} in the clear")
             if (nonce := sealed[body : body + _NONCE_BYTES]) in nonces:
                 fail(f"uses nonce {nonce.hex()} twice")
             nonces.add(nonce)
             self._genuine[sealed] = _Sealed(frame, key_of(wire._peers[peer]))  # noqa: SLF001 - as above
-            source, other = self._newest.get(peer, (life.name, b""))
-            self._newest[peer] = life.name, frame
-            if source != life.name and not self._cluster.healing and self._random.chance(1, LIES_ONE_OF):
+            source, other = self._newest.get(peer, (process.name, b""))
+            self._newest[peer] = process.name, frame
+            if source != process.name and not self._cluster.healing and self._random.chance(1, LIES_ONE_OF):
                 probe("sealed.in_the_name_of_another")
                 seal(peer, other)
             return True

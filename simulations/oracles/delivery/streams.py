@@ -20,7 +20,7 @@ class Heard:
         self._gap = False
 
     def got(self, item: object) -> None:
-        """Judge the next item.
+        """Check the next item.
 
         Raises:
             Violation: I58.

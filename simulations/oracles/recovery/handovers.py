@@ -41,12 +41,12 @@ _decode = msgspec.msgpack.Decoder(Envelope).decode
 
 
 def running(manifest: Manifest) -> Manifest:
-    """A manifest without its suspended agents, for the judges of cuts."""
+    """A manifest without its suspended agents, for the oracles for cuts."""
     return msgspec.structs.replace(manifest, members=tuple(member for member in manifest.members if not member.left))
 
 
 class Handovers:
-    """The judge of handovers, for one run."""
+    """The oracle for handovers, for one run."""
 
     def __init__(self, cluster: SimulatedCluster) -> None:
         self._cluster = cluster
@@ -87,53 +87,53 @@ class Handovers:
         return [agent for part in self._in_epoch.get(epoch, ()) for agent in part.agents]
 
     def _check_channels(self, session: int) -> None:
-        cut, life = self._last[session], self._cluster.ghost.lives[session]
-        for streams, counts in ((life.incoming, cut.received), (life.outgoing, cut.sent)):
+        cut, process = self._last[session], self._cluster.ghost.lives[session]
+        for streams, counts in ((process.incoming, cut.received), (process.outgoing, cut.sent)):
             for stream in streams.values():
                 if len(stream.sent) != counts[stream]:
                     raise Violation(
-                        "I40", f"{life.name} leaves with {counts[stream]} of {len(stream.sent)} messages of {stream}"
+                        "I40", f"{process.name} leaves with {counts[stream]} of {len(stream.sent)} messages of {stream}"
                     )
 
-    def ended(self, life: ParticipantLife) -> None:
+    def ended(self, process: ParticipantLife) -> None:
         """Check that a process whose shutdown was confirmed has not changed since its final cut."""
-        cut = self._last.get(life.ghost.session)
+        cut = self._last.get(process.ghost.session)
         if cut is None:
-            raise Violation("I40", f"{life.name} may exit although no epoch has saved its agents")
-        self._check_channels(life.ghost.session)
-        self._compare(f"{life.name} ends", life.ghost.sleep.hosts(), cut)
-        self._cluster.ghost.turns.left(life.ghost)
+            raise Violation("I40", f"{process.name} may exit although no epoch has saved its agents")
+        self._check_channels(process.ghost.session)
+        self._compare(f"{process.name} ends", process.ghost.sleep.hosts(), cut)
+        self._cluster.ghost.turns.left(process.ghost)
         self._cluster.probes.hit("handover.left")
 
-    def released(self, life: ParticipantLife, shards: Shards) -> None:
+    def released(self, process: ParticipantLife, shards: Shards) -> None:
         """Check that the agents of released shards match the epoch that saved them."""
-        hosts = [host for host in life.ghost.sleep.hosts() if host.id in shards] if shards else []
-        life.ghost.sleep.released(shards)
-        if not shards or life.ghost.superseded:
+        hosts = [host for host in process.ghost.sleep.hosts() if host.id in shards] if shards else []
+        process.ghost.sleep.released(shards)
+        if not shards or process.ghost.superseded:
             return
-        part = next((part for part in reversed(self._released.get(life.name, ())) if part.shards == shards), None)
+        part = next((part for part in reversed(self._released.get(process.name, ())) if part.shards == shards), None)
         if part is None:
-            raise Violation("I50", f"{life.name} releases {shards}, but no epoch has saved them")
-        if part.session == life.ghost.session:
-            self._compare(f"{life.name} releases {shards}", hosts, self._part(part, None))
+            raise Violation("I50", f"{process.name} releases {shards}, but no epoch has saved them")
+        if part.session == process.ghost.session:
+            self._compare(f"{process.name} releases {shards}", hosts, self._part(part, None))
         if hosts:
             self._cluster.probes.hit(
-                "shards.released" if part.session == life.ghost.session else "shards.released_after_crash"
+                "shards.released" if part.session == process.ghost.session else "shards.released_after_crash"
             )
 
     def _part(self, part: SuspendedPart, rest: SuspendedPart | None) -> GhostCut:
         return _taken(self._cluster.ghost.cuts[part.session, part.epoch], part, rest)
 
-    def resumed(self, life: ParticipantLife, effect: ResumeAgents, hosts: list[AgentHost]) -> None:
+    def resumed(self, process: ParticipantLife, effect: ResumeAgents, hosts: list[AgentHost]) -> None:
         """Check resumed agents against their final cut, and add them to their new host's record."""
-        cluster, ghost, part = self._cluster, life.ghost, effect.order.part
+        cluster, ghost, part = self._cluster, process.ghost, effect.order.part
         # These agents are new: the participant that declares them did not join in time.
         if not part.snapshot:
             ghost.arrived += sum(map(cluster.workload.brings, effect.order.agents))
             ghost.resumed = effect.order.ticket
             return
         cut = self._part(part, part.without(effect.order.agents, effect.order.shards))
-        where = f"{life.name} resumes agents of {part.participant}"
+        where = f"{process.name} resumes agents of {part.participant}"
         self._compare(where, hosts, cut)
         # Timers are comparable only if every coordinator saw the epoch start, and so needs no wall clock for its age.
         if len(cluster.oracles.history.heard.get(part.epoch, ())) == len(cluster.log.names):
@@ -145,7 +145,7 @@ class Handovers:
         ghost.had |= cut.had
         ghost.arrived += self.worth([cut])
         ghost.resumed = effect.order.ticket
-        cluster.probes.hit("handover.resumed" if life.name == part.participant else "handover.taken")
+        cluster.probes.hit("handover.resumed" if process.name == part.participant else "handover.taken")
         if cut.unrouted:
             cluster.probes.hit("handover.messages_held")
 
@@ -162,7 +162,7 @@ class Handovers:
                     raise Violation("I40", f"{where}, and {host.id} does not have the {aspect} of its last cut")
 
     def judge(self, manifest: Manifest) -> None:
-        """Judge a manifest, after the judges of its cut."""
+        """Check a manifest, after the oracles for its cut."""
         cluster, workload = self._cluster, self._cluster.workload
         counts = Counter(agent for member in manifest.members for agent in member.agents)
         suspended = (agent for part in self._stay.get(manifest.incarnation, ()) for agent in part.agents)
@@ -184,10 +184,10 @@ class Handovers:
         if not given_up and total != (initial_total := sum(map(workload.brings, counts))):
             raise Violation("I40", f"epoch {manifest.epoch} holds {total}; its agents began with {initial_total}")
 
-    # --- for the judges of rollbacks ----------------------------------------------------------------------------------
+    # --- for the oracles for rollbacks --------------------------------------------------------------------------------
 
     def restored_cuts(self, epoch: int, incarnation: int) -> dict[str, GhostCut]:
-        """Return, per participant, the part of its cut that a rollback must restore. Omits agents that stay suspended."""
+        """Return the part of each participant's cut that a rollback restores, without agents that stay suspended."""
         if not epoch:
             return {}
         ghost, suspended = (

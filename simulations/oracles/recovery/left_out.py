@@ -47,7 +47,7 @@ class Order:
 
 
 def check_left_out(given: Mapping[str, Given], restores: Collection[Order], handled: Mapping[str, int]) -> None:
-    """Judge the end of a run. `handled` says how often each input has changed state.
+    """Check the end of a run. `handled` says how often each input has changed state.
 
     Raises:
         Violation: I70.

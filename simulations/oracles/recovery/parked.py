@@ -33,33 +33,33 @@ class EarlyFrames:
         self.due = False
         """The present step enters an incarnation, so `check` must run at its end."""
 
-    def arrived(self, life: ParticipantLife, header: FrameHeader, body: bytes) -> None:
+    def arrived(self, process: ParticipantLife, header: FrameHeader, body: bytes) -> None:
         """Record an authenticated frame just before the state machine receives it."""
-        machine, session = life.machine, life.ghost.session
-        if header.kind != KIND_DATA or header.target_session != session or header.target != life.name or not session:
+        machine, session = process.machine, process.ghost.session
+        if header.kind != KIND_DATA or header.target_session != session or header.target != process.name or not session:
             return
         if machine.resumption is not None:
             return  # its streams continue where its log ends, so an early frame may be a repeated one
         begun = machine.topology is not None
         if header.incarnation < machine.incarnation:
-            life.cluster.probes.hit("frame.of_older_incarnation")
+            process.cluster.probes.hit("frame.of_older_incarnation")
         if header.incarnation < machine.incarnation or (header.incarnation == machine.incarnation and begun):
             return
         self._bytes += len(body) + _FRAME_COSTS
-        if self._bytes > life.cluster.options.parked_bytes:
+        if self._bytes > process.cluster.options.parked_bytes:
             return
         progress = self._streams.setdefault((header.incarnation, header.source, header.source_session), [1, 0])
         if header.first <= progress[0] < header.first + header.count:
             items = split_items(bytes(body), header.count)[progress[0] - header.first :]
             progress[0] += len(items)
             progress[1] += sum(1 for item in items if item[0] == KIND_MESSAGE)
-        life.cluster.probes.hit("frame.parked")
+        process.cluster.probes.hit("frame.parked")
 
     def enters(self) -> None:
         """Record that the process enters an incarnation in the current step."""
         self.due = bool(self._streams)
 
-    def check(self, life: ParticipantLife) -> None:
+    def check(self, process: ParticipantLife) -> None:
         """After the step, check that all early messages were delivered.
 
         Raises:
@@ -68,13 +68,13 @@ class EarlyFrames:
         if not self.due:
             return
         self.due = False
-        incarnation = life.ghost.incarnation
+        incarnation = process.ghost.incarnation
         for key, (_, messages) in list(self._streams.items()):
             if key[0] > incarnation:
                 continue
             del self._streams[key]
-            stream = life.ghost.incoming.get(key[1])
-            if key[0] < incarnation or stream is None or not _is_member(life, key[1], key[2]):
+            stream = process.ghost.incoming.get(key[1])
+            if key[0] < incarnation or stream is None or not _is_member(process, key[1], key[2]):
                 continue
             if stream.delivered < messages:
                 raise Violation(
@@ -82,12 +82,12 @@ class EarlyFrames:
                     f"{stream}: {messages} messages had come early, {stream.delivered} are handed on at the start",
                 )
             if messages:
-                life.cluster.probes.hit("frame.unparked")
+                process.cluster.probes.hit("frame.unparked")
         if not self._streams:
             self._bytes = 0
 
 
-def _is_member(life: ParticipantLife, name: str, session: int) -> bool:
+def _is_member(process: ParticipantLife, name: str, session: int) -> bool:
     """Whether this exact session is a member. A successor that continues from its log resends everything."""
-    topology = life.machine.topology
+    topology = process.machine.topology
     return topology is not None and any(member.id == name and member.session == session for member in topology.members)

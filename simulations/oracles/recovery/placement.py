@@ -49,7 +49,7 @@ class Placements:
         self._cluster = cluster
         self.begun: dict[int, Beginning] = {}
         self._given_up: dict[str, None] = {}
-        """Agents that operators have given up."""
+        """Agents that operators have abandoned."""
         self._given: dict[str, None] = {}
         """Names that agents were given in any incarnation."""
         self._ever_at: dict[str, set[str]] = {}

@@ -15,12 +15,14 @@ if TYPE_CHECKING:
     from simulations.cluster.participant import ParticipantLife
 
 
-def check_not_refused(life: ParticipantLife) -> None:
+def check_not_refused(process: ParticipantLife) -> None:
     """Raise `Violation` if a process exited because it was fenced while its session was still live."""
-    leader = life.cluster.log.leader
-    if not life.cluster.options.database or leader is None or REFUSED not in life.ended:
+    leader = process.cluster.log.leader
+    if not process.cluster.options.database or leader is None or REFUSED not in process.ended:
         return
     state = leader.ledger.state
-    record = state.participants.get(life.name)
-    if record is not None and record.live and record.session == life.ghost.session:
-        raise Violation("I31", f"{life.name} takes part in incarnation {state.incarnation}, and ends: {life.ended}")
+    record = state.participants.get(process.name)
+    if record is not None and record.live and record.session == process.ghost.session:
+        raise Violation(
+            "I31", f"{process.name} takes part in incarnation {state.incarnation}, and ends: {process.ended}"
+        )

@@ -37,17 +37,17 @@ _decode = msgspec.msgpack.Decoder(Envelope).decode
 
 
 class Rollbacks:
-    """Rollbacks of one run, from the ghost log."""
+    """Rollbacks of one run, from the ground truth."""
 
     def __init__(self) -> None:
         self.totals: dict[int, int] = {}
-        """Epoch -> the workload's total in it, judged by I5."""
+        """Epoch -> the workload's total in it, checked by I5."""
         self.count = 0
         """Number of incarnations for which a restore command was sent."""
         self._bases: dict[int, int] = {}
         """Incarnation -> epoch."""
         self._lives: dict[tuple[str, int], int] = {}
-        """(participant, incarnation) -> session that entered it by a restore order."""
+        """(participant, incarnation) -> session that entered it by a restore command."""
         self._members: dict[int, frozenset[str]] = {}
         """Incarnation -> participants that are restored into it."""
         self._agents: dict[int, dict[str, tuple[str, ...]]] = {}
@@ -59,16 +59,16 @@ class Rollbacks:
         """Whether agents run in this incarnation."""
         return incarnation in self._begun
 
-    def ordered(self, life: ParticipantLife, command: Restore, effects: Sequence[Effect]) -> None:
+    def ordered(self, process: ParticipantLife, command: Restore, effects: Sequence[Effect]) -> None:
         """Check a restore command and the `effects` with which the state machine responded.
 
         Raises:
             Violation: I23, I27, I28.
         """
-        cluster = life.cluster
+        cluster = process.cluster
         if not cluster.store.is_durable(fence_key(command.incarnation)):
             raise Violation(
-                "I23", f"{life.name} is ordered into incarnation {command.incarnation}, and the store is not fenced"
+                "I23", f"{process.name} is ordered into incarnation {command.incarnation}, and the store is not fenced"
             )
         cluster.workload.check_fenced(command.incarnation)
         if command.incarnation not in self._bases:
@@ -85,42 +85,42 @@ class Rollbacks:
                 "I28", f"incarnation {command.incarnation} begins from epoch {command.epoch}, which is not committed"
             )
         if (
-            self._lives.get((life.name, command.incarnation)) is not None
-            and command.incarnation == life.ghost.incarnation
+            self._lives.get((process.name, command.incarnation)) is not None
+            and command.incarnation == process.ghost.incarnation
         ):
             if any(not isinstance(effect, SendControl) for effect in effects):
                 raise Violation(
-                    "I27", f"{life.name}: a repeated order into incarnation {command.incarnation} has an effect"
+                    "I27", f"{process.name}: a repeated order into incarnation {command.incarnation} has an effect"
                 )
             cluster.probes.hit("restore.repeated")
 
-    def enters(self, life: ParticipantLife, incarnation: int) -> None:
+    def enters(self, process: ParticipantLife, incarnation: int) -> None:
         """Check that only one session of a participant persists its entry into an incarnation.
 
         Raises:
             Violation: I24.
         """
-        known = self._lives.setdefault((life.name, incarnation), life.ghost.session)
-        if known != life.ghost.session:
+        known = self._lives.setdefault((process.name, incarnation), process.ghost.session)
+        if known != process.ghost.session:
             raise Violation(
-                "I24", f"{life.name}: sessions {known} and {life.ghost.session} enter incarnation {incarnation}"
+                "I24", f"{process.name}: sessions {known} and {process.ghost.session} enter incarnation {incarnation}"
             )
 
-    def begun(self, life: ParticipantLife) -> None:
+    def begun(self, process: ParticipantLife) -> None:
         """When restored agents first run, check that all members are restored and the conserved total is right.
 
         Raises:
             Violation: I5, I28.
         """
-        cluster, incarnation = life.cluster, life.ghost.incarnation
-        topology = life.machine.topology
+        cluster, incarnation = process.cluster, process.ghost.incarnation
+        topology = process.machine.topology
         assert topology is not None, "it runs without a topology"
         if incarnation in self._begun:
             return
         self._begun.add(incarnation)
         epoch = self._bases[incarnation]
         if epoch and epoch not in self.totals:
-            return  # its manifest was not judged, because a process died just when it became visible
+            return  # its manifest was not checked, because a process died just when it became visible
         total = cluster.handovers.worth(cluster.handovers.staying(incarnation))
         present: list[str] = []
         for member in topology.members:
@@ -129,9 +129,9 @@ class Rollbacks:
             other = cluster.ghost.lives.get(member.session)
             if other is None or other.incarnation != incarnation or not other.is_restored:
                 if not self._agents[incarnation][member.id]:
-                    continue  # a member without agents is dismissed when it dies, and the rollback goes on
+                    continue  # a member without agents is dismissed when it dies, and the rollback continues
                 raise Violation(
-                    "I28", f"{life.name} runs in incarnation {incarnation}, and {member.id} is not restored"
+                    "I28", f"{process.name} runs in incarnation {incarnation}, and {member.id} is not restored"
                 )
             total += other.opening or 0
             present += self._agents[incarnation][member.id] if _by_agent(cluster) else [member.id]
@@ -166,30 +166,30 @@ class Rollbacks:
                 fresh -= sum(map(workload.carried_bytes, self._waiting(cluster, cuts, cut, agent, epoch)))
         return fresh
 
-    def restored(self, life: ParticipantLife, command: Restore, loaded: Loaded) -> None:
+    def restored(self, process: ParticipantLife, command: Restore, loaded: Loaded) -> None:
         """Compare the agents that a process has loaded with their state at the cut.
 
         Raises:
             Violation: I26.
         """
-        cluster = life.cluster
-        if cluster.incarnation_on_disk(life) < command.incarnation:
-            raise Violation("I24", f"{life.name} loads incarnation {command.incarnation}, which is not on its disk")
+        cluster = process.cluster
+        if cluster.incarnation_on_disk(process) < command.incarnation:
+            raise Violation("I24", f"{process.name} loads incarnation {command.incarnation}, which is not on its disk")
         cluster.probes.hit("restore.loaded_epoch" if command.epoch else "restore.loaded_start")
         if cluster.recorded is not None and command.epoch == cluster.recorded.epoch:
             # The epoch predates this simulation, so there is no ground truth for it.
             return
         cuts = cluster.handovers.restored_cuts(command.epoch, command.incarnation)
-        me = next(member for member in command.members if member.id == life.name)
+        me = next(member for member in command.members if member.id == process.name)
         placed = {*me.agents, *(agent for cut in cuts.values() for agent in cut.states if agent in me.shards)}
         if {host.id for host in loaded.hosts} != placed:
             raise Violation(
-                "I26", f"{life.name} is to host {sorted(placed)}, and has {[host.id for host in loaded.hosts]}"
+                "I26", f"{process.name} is to host {sorted(placed)}, and has {[host.id for host in loaded.hosts]}"
             )
         renames = cluster.placements.beginning(command.incarnation).renames
         old_names = {new: old for old, new in renames.items()}
         forms = cluster.workload.forms
-        seen_inputs = life.ghost.had
+        seen_inputs = process.ghost.had
         for host in loaded.hosts:
             # A new agent that reuses a renamed agent's old name has no state in the epoch.
             old_name = old_names.get(host.id, "" if host.id in renames else host.id)
@@ -200,10 +200,10 @@ class Rollbacks:
             state = forms.at_cut(host)
             if cut.states[old_name] and state and state != cut.states[old_name]:
                 raise Violation(
-                    "I26", f"{life.name}: {host.id} does not have the state of its cut of epoch {command.epoch}"
+                    "I26", f"{process.name}: {host.id} does not have the state of its cut of epoch {command.epoch}"
                 )
             cut.failed[old_name].renamed(renames).check(
-                f"{life.name}, {host.id} from epoch {command.epoch}", Failed.of(host)
+                f"{process.name}, {host.id} from epoch {command.epoch}", Failed.of(host)
             )
             waiting = self._waiting(cluster, cuts, cut, old_name, command.epoch)
             seen_inputs |= cut.had
@@ -215,16 +215,16 @@ class Rollbacks:
             if mailbox != expected:
                 raise Violation(
                     "I26",
-                    f"{life.name}: the {len(mailbox)} messages of {host.id} differ from the {len(expected)} "
+                    f"{process.name}: the {len(mailbox)} messages of {host.id} differ from the {len(expected)} "
                     f"that were queued or in flight at the cut of epoch {command.epoch}",
                 )
             if len(host.timers) != len(cut.timers[old_name]):
                 raise Violation(
-                    "I26", f"{life.name}: {host.id} has {len(host.timers)} timers of {len(cut.timers[old_name])}"
+                    "I26", f"{process.name}: {host.id} has {len(host.timers)} timers of {len(cut.timers[old_name])}"
                 )
             if all(self._age_is_known(cluster, epoch) for epoch in (command.epoch, *command.ages)):
                 before = {renamed(data, renames): due for data, due in cut.timers[old_name].items()}
-                check_due(f"{life.name}, {host.id}", timers_of(host), before)
+                check_due(f"{process.name}, {host.id}", timers_of(host), before)
 
     @staticmethod
     def _age_is_known(cluster: SimulatedCluster, epoch: int) -> bool:

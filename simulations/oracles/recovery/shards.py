@@ -26,7 +26,7 @@ SETTLED_NS: Final = 150 * SECOND
 
 
 class ShardJudge:
-    """The judge of one run."""
+    """The oracle's state for one run."""
 
     def __init__(self) -> None:
         self._noted: list[Violation] = []
@@ -39,7 +39,7 @@ class ShardJudge:
             self._noted.append(Violation(invariant, otherwise))
 
     def raise_noted(self) -> None:
-        """Raise the first violation that was noted."""
+        """Raise the first violation that was recorded."""
         if self._noted:
             raise self._noted[0]
 
@@ -51,7 +51,7 @@ class ShardJudge:
         self.charges[charge] = token
 
     def check_epoch(self, cluster: SimulatedCluster, epoch: int) -> None:
-        """Each shard is in the epoch once. Each visit that was sent has been handled, or is on its way once.
+        """Each shard is in the epoch once. Each visit that was sent has been handled, or is in flight once.
 
         Raises:
             Violation: I50, I29.
@@ -92,16 +92,16 @@ class ShardJudge:
 def _unsettled(cluster: SimulatedCluster) -> str:
     if not cluster.all_members():
         return "not all are members"
-    lives = cluster.lives.values()
+    processes = cluster.lives.values()
     for cls in cluster.workload.hosted:
-        counts = [life.ghost.shards.count(cls.kind) for life in lives]
+        counts = [process.ghost.shards.count(cls.kind) for process in processes]
         if sum(counts) != SHARDS or max(counts) - min(counts) >= len(counts):
             return f"the hosts have {counts} shards of {cls.kind}"
     waiting = [
         " ".join((host.id, *(retry.reason for retry in host.retrying())))
-        for life in lives
-        for host in life.ghost.sleep.hosts()
+        for process in processes
+        for host in process.ghost.sleep.hosts()
         if host.unhandled() or not all(is_tick(timer[2]) for timer in host.timers)
     ]
-    waiting += [target for life in lives for target, _ in life.ghost.unrouted]
+    waiting += [target for process in processes for target, _ in process.ghost.unrouted]
     return f"messages still wait for {waiting}" if waiting else ""

@@ -35,8 +35,8 @@ if TYPE_CHECKING:
 class GhostSleep:
     """The sleeping and waking agents of one process."""
 
-    def __init__(self, life: ParticipantLife) -> None:
-        self._life = life
+    def __init__(self, process: ParticipantLife) -> None:
+        self._life = process
         self.asleep: dict[str, AgentHost] = {}
 
     def hosts(self, in_memory: Iterable[AgentHost] | None = None) -> list[AgentHost]:

@@ -73,22 +73,22 @@ class Moment:
         "unrouted",
     )
 
-    def __init__(self, number: int, life: GhostLife, events: int, outputs: int) -> None:
+    def __init__(self, number: int, process: GhostLife, events: int, outputs: int) -> None:
         self.number = number
         """Number of the last record before it."""
-        self.agents = life.agents_now()
-        self.sent = {stream: len(stream.sent) for stream in life.outgoing_ever}
-        self.delivered = {stream: stream.delivered for stream in life.incoming_ever}
-        self.passed = {stream: dict(stream.passed_over) for stream in life.incoming_ever if stream.passed_over}
-        self.had = frozenset(life.had)
-        self.unrouted = list(life.unrouted)
-        self.resumed, self.arrived = life.resumed, life.arrived
-        self.shards = life.shards
-        self.clock = life.clock
+        self.agents = process.agents_now()
+        self.sent = {stream: len(stream.sent) for stream in process.outgoing_ever}
+        self.delivered = {stream: stream.delivered for stream in process.incoming_ever}
+        self.passed = {stream: dict(stream.passed_over) for stream in process.incoming_ever if stream.passed_over}
+        self.had = frozenset(process.had)
+        self.unrouted = list(process.unrouted)
+        self.resumed, self.arrived = process.resumed, process.arrived
+        self.shards = process.shards
+        self.clock = process.clock
         self.events = events
-        """Events of its line in the ghost log."""
+        """Events of its lineage in the ground truth."""
         self.outputs = outputs
-        """Outputs that its line had emitted."""
+        """Outputs that its lineage had emitted."""
 
 
 class AgentNow(NamedTuple):
@@ -114,11 +114,11 @@ def agent_now(host: AgentHost, state: bytes) -> AgentNow:
 
 
 class _Line:
-    """One line of a participant, in one incarnation."""
+    """One lineage of a participant, in one incarnation."""
 
-    def __init__(self, life: GhostLife, first: Moment) -> None:
-        self.life = life
-        """The process that has the line now."""
+    def __init__(self, process: GhostLife, first: Moment) -> None:
+        self.life = process
+        """The process that has the lineage now."""
         self.beginning = first.number
         self.moments = [first]
         """Recovery points, oldest first."""
@@ -127,25 +127,25 @@ class _Line:
         self.over = False
         """The lineage ended with its incarnation or a graceful shutdown, and cannot be continued."""
         self.by_stand_in = False
-        """A stand-in has written its first base."""
+        """A recovery worker has written its first base."""
         self.raced: GhostLife | None = None
         """The newer process that had started already when the last record was written."""
 
 
 class Turns:
-    """The judge of logged turns, for one run."""
+    """The oracle for logged turns, for one run."""
 
     def __init__(self, ghost: GhostLog) -> None:
         self.cluster: SimulatedCluster
         self._ghost = ghost
         self._lines: dict[tuple[str, int, int], _Line] = {}
-        """Lines by participant, incarnation and line. A session may go through several incarnations."""
+        """Lineages by participant, incarnation and lineage. A session may go through several incarnations."""
         self._line_of: dict[tuple[int, int], int] = {}
-        """(incarnation, session) -> first session of its line, for sessions that continue from a log."""
+        """(incarnation, session) -> first session of its lineage, for sessions that continue from a log."""
         self._registered: dict[str, tuple[int, int]] = {}
-        """Participant -> session and line of its newest registration."""
+        """Participant -> session and lineage of its newest registration."""
         self._came_back: dict[str, tuple[tuple[str, int, int], int]] = {}
-        """Participant -> line that its newest process has read from a log, and the last record."""
+        """Participant -> lineage that its newest process has read from a log, and the last record."""
         self._bases: dict[str, TurnBase | None] = {}
         """Participant -> the base that its newest process found on its disk."""
         self._declared: dict[str, tuple[str, ...]] = {}
@@ -157,78 +157,78 @@ class Turns:
         self._begun_anew: dict[str, None] = {}
         """Participants that restarted without their log, which justifies a rollback."""
         self._claimed: dict[str, GhostLife] = {}
-        """Participant -> the process that has taken over its log, until a line begins there."""
+        """Participant -> the process that has taken over its log, until a lineage begins there."""
         self._overtaken: dict[GhostLife, int | None] = {}
         """Process that rejoined after its successor -> last record of its first group since, or None if it wrote none.
         """
         self._flushed: dict[GhostLife, int] = {}
         self.events: dict[int, int] = {}
-        """Line -> number of its events in the ghost log."""
+        """Lineage -> number of its events in the ground truth."""
 
     # --- as things happen ---------------------------------------------------------------------------------------------
 
-    def began(self, life: GhostLife, number: int, before: Moment | None = None) -> None:
+    def began(self, process: GhostLife, number: int, before: Moment | None = None) -> None:
         """Start a lineage whose first recovery point is its base."""
-        if (line := self._lines.get(_key(life))) is not None and line.by_stand_in:
-            life.superseded, self._overtaken[life] = True, None  # as in `goes_on`
+        if (lineage := self._lines.get(_key(process))) is not None and lineage.by_stand_in:
+            process.superseded, self._overtaken[process] = True, None  # as in `goes_on`
             return
-        moment = before or self.moment(life, number)
-        moment.number = number
-        moment.agents = life.agents_now()
-        self._lines[_key(life)] = _Line(life, moment)
-        self._claimed.pop(life.name, None)
+        point = before or self.moment(process, number)
+        point.number = number
+        point.agents = process.agents_now()
+        self._lines[_key(process)] = _Line(process, point)
+        self._claimed.pop(process.name, None)
 
-    def moment(self, life: GhostLife, number: int) -> Moment:
+    def moment(self, process: GhostLife, number: int) -> Moment:
         """Capture a participant's current state as a recovery point."""
-        events = self.events.get(life.line, 0)
-        return Moment(number, life, events, self._ghost.outputs.count(life.line, life.incarnation))
+        events = self.events.get(process.line, 0)
+        return Moment(number, process, events, self._ghost.outputs.count(process.line, process.incarnation))
 
-    def flushed(self, life: GhostLife, number: int) -> None:
+    def flushed(self, process: GhostLife, number: int) -> None:
         """Add a recovery point: the log up to record `number` covers everything so far."""
-        if self._overtaken.get(life, 0) is None and number > self._flushed.get(life, 0):
-            self._overtaken[life] = number
-        self._flushed[life] = number
-        line = self._lines.get(_key(life))
-        if line is None or line.life is not life or line.over or life.superseded:
+        if self._overtaken.get(process, 0) is None and number > self._flushed.get(process, 0):
+            self._overtaken[process] = number
+        self._flushed[process] = number
+        lineage = self._lines.get(_key(process))
+        if lineage is None or lineage.life is not process or lineage.over or process.superseded:
             return
-        if self._claimed.get(life.name, life) is not life:
+        if self._claimed.get(process.name, process) is not process:
             return  # another process has the log now, so the records of this one are not in it
-        if line.moments[-1].number < number:
-            line.moments.append(self.moment(life, number))
-            newest = self.cluster.participant(life.name)
-            line.raced = None if newest is None or newest.ghost is life else newest.ghost
+        if lineage.moments[-1].number < number:
+            lineage.moments.append(self.moment(process, number))
+            newest = self.cluster.participant(process.name)
+            lineage.raced = None if newest is None or newest.ghost is process else newest.ghost
 
-    def synced(self, life: GhostLife, number: int) -> None:
+    def synced(self, process: GhostLife, number: int) -> None:
         """Check that a superseded process does not treat new records as durable, which would release their messages.
 
         Raises:
             Violation: I22.
         """
-        first = self._overtaken.get(life)
+        first = self._overtaken.get(process)
         if first is not None and number >= first:
             raise Violation(
-                "I22", f"{life.name}, session {life.session}, was overtaken, and its log takes record {first}"
+                "I22", f"{process.name}, session {process.session}, was overtaken, and its log takes record {first}"
             )
 
-    def cut(self, life: GhostLife, epoch: int, number: int) -> None:
+    def cut(self, process: GhostLife, epoch: int, number: int) -> None:
         """Record that the cut of an epoch follows log record `number`."""
-        line = self._lines.get(_key(life))
-        if line is not None and line.life is life:
-            line.cuts.append((number, epoch))
+        lineage = self._lines.get(_key(process))
+        if lineage is not None and lineage.life is process:
+            lineage.cuts.append((number, epoch))
 
-    def committed(self, life: GhostLife, epoch: int) -> None:
+    def committed(self, process: GhostLife, epoch: int) -> None:
         """Discard the recovery points before a committed epoch's cut, since recovery must never use them."""
-        line = self._lines.get(_key(life))
-        if line is not None and line.life is life:
-            number = next((record for record, cut in line.cuts if cut == epoch), 0)
-            first = max(0, bisect_right(line.moments, number, key=_number) - 1)
-            del line.moments[:first]
+        lineage = self._lines.get(_key(process))
+        if lineage is not None and lineage.life is process:
+            number = next((record for record, cut in lineage.cuts if cut == epoch), 0)
+            first = max(0, bisect_right(lineage.moments, number, key=_number) - 1)
+            del lineage.moments[:first]
 
-    def halted(self, life: GhostLife) -> None:
+    def halted(self, process: GhostLife) -> None:
         """End the process's lineage."""
-        line = self._lines.get(_key(life))
-        if line is not None:
-            line.over = True
+        lineage = self._lines.get(_key(process))
+        if lineage is not None:
+            lineage.over = True
 
     left = halted
 
@@ -236,7 +236,7 @@ class Turns:
 
     def recovered(
         self,
-        life: GhostLife,
+        process: GhostLife,
         stored_base: TurnBase | None,
         base: TurnBase | None,
         number: int,
@@ -247,7 +247,7 @@ class Turns:
         """Check the state that a process has read from its log, before it registers.
 
         Args:
-            life: The process.
+            process: The process.
             stored_base: The base on its disk.
             base: The base that it uses; None: none.
             number: The log's last record.
@@ -258,8 +258,8 @@ class Turns:
         Raises:
             Violation: I17, I6.
         """
-        cluster, name = self.cluster, life.name
-        if cluster.fleet.has_lost_log(life):
+        cluster, name = self.cluster, process.name
+        if cluster.fleet.has_lost_log(process):
             # Another process took the log over during the replay, so this one will exit at its first commit.
             return
         self._came_back.pop(name, None)
@@ -267,69 +267,71 @@ class Turns:
         if base is None:
             return
         key = (name, base.incarnation, base.line)
-        line, hosts = self._lines.get(key), list(hosts)
-        if cluster.options.brisk and base.outline is None and not (line and line.by_stand_in):
-            line = self._lines[key] = self._begun_by_stand_in(life, line, base, hosts)
-        if line is None:
+        lineage, hosts = self._lines.get(key), list(hosts)
+        if cluster.options.brisk and base.outline is None and not (lineage and lineage.by_stand_in):
+            lineage = self._lines[key] = self._begun_by_stand_in(process, lineage, base, hosts)
+        if lineage is None:
             raise Violation("I17", f"{name} comes back from the log of line {base.line}, which never began")
         self._came_back[name] = key, number
-        if line.over:
+        if lineage.over:
             return
-        moment = self._moment_of(name, line, number)
-        where = f"{name}, line {base.line}, comes back from record {number} (moment {moment.number})"
-        self._compare(where, life.agents_now(hosts), moment, unrouted)
-        self._check_seen(where, line, moment)
+        point = self._moment_of(name, lineage, number)
+        where = f"{name}, line {base.line}, comes back from record {number} (moment {point.number})"
+        self._compare(where, process.agents_now(hosts), point, unrouted)
+        self._check_seen(where, lineage, point)
         self._check_acknowledged(where, name, base, streams)
-        self._check_flying(where, line, moment, streams)
-        lost = line.moments[-1].number - moment.number
+        self._check_flying(where, lineage, point, streams)
+        lost = lineage.moments[-1].number - point.number
         cluster.probes.hit("turns.recovered")
         if lost:
             cluster.probes.hit("turns.unseen_lost")
         # Records appended during the replay may fence this process. It then exits and its successor finds them, so they
         # must not be discarded yet.
-        if not (lost and line.raced is life):
-            self._go_back(line, moment)
+        if not (lost and lineage.raced is process):
+            self._go_back(lineage, point)
 
-    def _begun_by_stand_in(self, life: GhostLife, line: _Line | None, base: TurnBase, hosts: list[AgentHost]) -> _Line:
+    def _begun_by_stand_in(
+        self, process: GhostLife, lineage: _Line | None, base: TurnBase, hosts: list[AgentHost]
+    ) -> _Line:
         """Reset a lineage without a base to its first recovery point. No later state may have been observed."""
         self.cluster.probes.hit("turns.begun_by_stand_in" if base.order is None else "turns.restored_by_stand_in")
-        if line is None:
-            lost = copy.copy(self._ghost.lives[base.line] if base.order is not None else life)
+        if lineage is None:
+            lost = copy.copy(self._ghost.lives[base.line] if base.order is not None else process)
             lost.session, lost.incarnation = base.line, base.incarnation
             lost.outgoing_ever, lost.incoming_ever = [], []
-            line = _Line(lost, self.moment(lost, base.position))
-            line.moments[0].agents = life.agents_now(hosts)
-        del line.moments[1:]
-        line.beginning = line.moments[0].number = base.position
-        line.by_stand_in, line.raced = True, None
-        return line
+            lineage = _Line(lost, self.moment(lost, base.position))
+            lineage.moments[0].agents = process.agents_now(hosts)
+        del lineage.moments[1:]
+        lineage.beginning = lineage.moments[0].number = base.position
+        lineage.by_stand_in, lineage.raced = True, None
+        return lineage
 
-    def is_raced(self, life: GhostLife) -> bool:
+    def is_raced(self, process: GhostLife) -> bool:
         """Whether an earlier process has written its last record after this one started."""
-        return any(line.raced is life for line in self._lines.values())
+        return any(lineage.raced is process for lineage in self._lines.values())
 
-    def claimed(self, life: GhostLife, number: int) -> None:
+    def claimed(self, process: GhostLife, number: int) -> None:
         """Record that a process took over the log by appending a record, which fences all other writers.
 
         A frozen predecessor may still hold the session and rejoin. It can start turns, but the log rejects them.
         """
-        self._claimed[life.name] = life
-        self._flushed[life] = max(number, self._flushed.get(life, 0))
-        key, _ = self._came_back.get(life.name, (None, 0))
-        line = None if key is None else self._lines[key]
-        if line is not None and line.life is not life:
-            line.moments = [moment for moment in line.moments if moment.number < number]
+        self._claimed[process.name] = process
+        self._flushed[process] = max(number, self._flushed.get(process, 0))
+        key, _ = self._came_back.get(process.name, (None, 0))
+        lineage = None if key is None else self._lines[key]
+        if lineage is not None and lineage.life is not process:
+            lineage.moments = [point for point in lineage.moments if point.number < number]
 
-    def _moment_of(self, name: str, line: _Line, number: int) -> Moment:
-        index = bisect_right(line.moments, number, key=_number) - 1
+    def _moment_of(self, name: str, lineage: _Line, number: int) -> Moment:
+        index = bisect_right(lineage.moments, number, key=_number) - 1
         if index < 0:
             raise Violation("I17", f"{name} recovers to record {number}, before a committed epoch's cut")
-        return line.moments[index]
+        return lineage.moments[index]
 
-    def _compare(self, where: str, now: Mapping[str, AgentNow], moment: Moment, unrouted: Iterable[Delivery]) -> None:
-        if sorted(now) != sorted(moment.agents):
-            raise Violation("I17", f"{where}: it has {sorted(now)}, there were {sorted(moment.agents)}")
-        for agent, expected in moment.agents.items():
+    def _compare(self, where: str, now: Mapping[str, AgentNow], point: Moment, unrouted: Iterable[Delivery]) -> None:
+        if sorted(now) != sorted(point.agents):
+            raise Violation("I17", f"{where}: it has {sorted(now)}, there were {sorted(point.agents)}")
+        for agent, expected in point.agents.items():
             actual = self._before_firing(now[agent], expected)
             expected.failed.check(f"{where}, {agent}", actual.failed)
             if actual.state != expected.state and actual.state and expected.state:
@@ -347,8 +349,8 @@ class Turns:
                 raise Violation("I17", f"{where}: {agent} has {len(actual.timers)} timers of {len(expected.timers)}")
             check_due(f"{where}, {agent}", actual.timers, expected.timers)
         restored = [(envelope.target, data) for envelope, data in unrouted]
-        if restored != moment.unrouted:
-            raise Violation("I17", f"{where}: {len(restored)} unrouted messages, there were {len(moment.unrouted)}")
+        if restored != point.unrouted:
+            raise Violation("I17", f"{where}: {len(restored)} unrouted messages, there were {len(point.unrouted)}")
 
     def _before_firing(self, actual: AgentNow, expected: AgentNow) -> AgentNow:
         """Turn fired timers back into due ones. Firing is not logged, but a cut after the last record reflects it."""
@@ -358,20 +360,20 @@ class Turns:
             mailbox=[data for data in actual.mailbox if data not in due], timers={**actual.timers, **due}
         )
 
-    def _check_seen(self, where: str, line: _Line, moment: Moment) -> None:
-        for stream in line.life.outgoing_ever:
-            if stream.delivered > moment.sent.get(stream, 0):
+    def _check_seen(self, where: str, lineage: _Line, point: Moment) -> None:
+        for stream in lineage.life.outgoing_ever:
+            if stream.delivered > point.sent.get(stream, 0):
                 raise Violation(
                     "I17",
                     f"{where}: {stream.delivered} messages of {stream} were received, "
-                    f"but it has sent only {moment.sent.get(stream, 0)}",
+                    f"but it has sent only {point.sent.get(stream, 0)}",
                 )
-        taken = self._ghost.outputs.taken_of(line.life.line, line.life.incarnation)
-        if taken > moment.outputs:
-            raise Violation("I30", f"{where}: a sink has its output {taken}, it has emitted {moment.outputs}")
+        taken = self._ghost.outputs.taken_of(lineage.life.line, lineage.life.incarnation)
+        if taken > point.outputs:
+            raise Violation("I30", f"{where}: a sink has its output {taken}, it has emitted {point.outputs}")
         states = self.cluster.oracles.history.states
-        for number, epoch in line.cuts:
-            if number > moment.number and states.get(epoch) in ("sealed", "committed"):
+        for number, epoch in lineage.cuts:
+            if number > point.number and states.get(epoch) in ("sealed", "committed"):
                 raise Violation(
                     "I17", f"{where}: epoch {epoch} is {states[epoch]}, and its cut was after record {number}"
                 )
@@ -397,14 +399,14 @@ class Turns:
                     f"but has only {received}",
                 )
 
-    def _check_flying(self, where: str, line: _Line, moment: Moment, streams: Mapping[str, ResumedStreams]) -> None:
-        """Check that it will send again all messages of its line that a receiver may not have."""
-        for stream in line.life.outgoing.values():
+    def _check_flying(self, where: str, lineage: _Line, point: Moment, streams: Mapping[str, ResumedStreams]) -> None:
+        """Check that it will send again all messages of its lineage that a receiver may not have."""
+        for stream in lineage.life.outgoing.values():
             resumed = streams.get(stream.target)
             if resumed is None or stream.target_session != resumed.line:
                 continue
             resent = [message_payload(item) for item in resumed.items if item_kind(item) == KIND_MESSAGE]
-            sent = stream.sent[: moment.sent.get(stream, 0)]
+            sent = stream.sent[: point.sent.get(stream, 0)]
             if resent != sent[len(sent) - len(resent) :]:
                 raise Violation("I6", f"{where}: what it sends again on {stream} is not what it had sent")
             if len(sent) - len(resent) > stream.delivered:
@@ -414,60 +416,60 @@ class Turns:
                     f"but it resends only {len(resent)}",
                 )
 
-    def _go_back(self, line: _Line, moment: Moment) -> None:
-        ghost, life = self._ghost, line.life
-        for stream in life.outgoing_ever:
-            kept = moment.sent.get(stream, 0)
+    def _go_back(self, lineage: _Line, point: Moment) -> None:
+        ghost, process = self._ghost, lineage.life
+        for stream in process.outgoing_ever:
+            kept = point.sent.get(stream, 0)
             del stream.sent[kept:]
             del stream.stamps[kept:]
-        for stream in life.incoming_ever:
-            stream.delivered = moment.delivered.get(stream, 0)
-            stream.passed_over = dict(moment.passed.get(stream, ()))
-        if self.events.get(life.line, 0) > moment.events:
-            ghost.forget(life.line, moment.events)
-            self.events[life.line] = moment.events
-        ghost.outputs.forget(life.line, life.incarnation, moment.outputs)
-        del line.moments[line.moments.index(moment) + 1 :]
-        line.cuts = [cut for cut in line.cuts if cut[0] <= moment.number]
-        life.superseded = True
+        for stream in process.incoming_ever:
+            stream.delivered = point.delivered.get(stream, 0)
+            stream.passed_over = dict(point.passed.get(stream, ()))
+        if self.events.get(process.line, 0) > point.events:
+            ghost.forget(process.line, point.events)
+            self.events[process.line] = point.events
+        ghost.outputs.forget(process.line, process.incarnation, point.outputs)
+        del lineage.moments[lineage.moments.index(point) + 1 :]
+        lineage.cuts = [cut for cut in lineage.cuts if cut[0] <= point.number]
+        process.superseded = True
 
-    def goes_on(self, life: GhostLife) -> None:
+    def goes_on(self, process: GhostLife) -> None:
         """Check a process that rejoins as the next session of its lineage.
 
         Raises:
             Violation: I22, I24.
         """
-        key, number = self._came_back.get(life.name, (None, 0))
-        line = None if key is None else self._lines[key]
-        incarnation = life.machine_incarnation
-        named = self.line(life.session, incarnation)
-        if line is None or key != (life.name, incarnation, named):
-            raise Violation("I24", f"{life.name} goes on in {incarnation} as line {named}, and its log is {key}")
+        key, number = self._came_back.get(process.name, (None, 0))
+        lineage = None if key is None else self._lines[key]
+        incarnation = process.machine_incarnation
+        named = self.line(process.session, incarnation)
+        if lineage is None or key != (process.name, incarnation, named):
+            raise Violation("I24", f"{process.name} goes on in {incarnation} as line {named}, and its log is {key}")
         # A process whose log was taken over may receive its topology late, even after a rollback.
-        replaced = line.life.session > life.session and self.cluster.fleet.has_lost_log(life)
-        if line.over and not replaced:
-            raise Violation("I22", f"{life.name} goes on from incarnation {line.life.incarnation}, which is over")
-        overtaken = line.moments[0].number > number or line.life.session > life.session
-        if replaced or (self._claimed.get(life.name, life) is not life and overtaken):
+        replaced = lineage.life.session > process.session and self.cluster.fleet.has_lost_log(process)
+        if lineage.over and not replaced:
+            raise Violation("I22", f"{process.name} goes on from incarnation {lineage.life.incarnation}, which is over")
+        overtaken = lineage.moments[0].number > number or lineage.life.session > process.session
+        if replaced or (self._claimed.get(process.name, process) is not process and overtaken):
             # This process was frozen while a successor continued from its log. It cannot know that yet and may run
             # turns. Ignoring them is safe only because the log rejects them, so nothing escapes; `synced` checks that.
             self.cluster.probes.hit("turns.overtaken")
-            life.superseded, self._overtaken[life] = True, None
+            process.superseded, self._overtaken[process] = True, None
             return
-        if line.life is not life:
+        if lineage.life is not process:
             # Another process may have continued from the same log meanwhile. Nobody may have seen anything of its work.
-            moment = self._moment_of(life.name, line, number)
-            self._check_seen(f"{life.name} goes on from record {number}", line, moment)
-            self._go_back(line, moment)
-        life.adopt(line.life, line.moments[-1])
-        line.life = life
-        self.cluster.disk_of(life.name).harmed = False
+            point = self._moment_of(process.name, lineage, number)
+            self._check_seen(f"{process.name} goes on from record {number}", lineage, point)
+            self._go_back(lineage, point)
+        process.adopt(lineage.life, lineage.moments[-1])
+        lineage.life = process
+        self.cluster.disk_of(process.name).harmed = False
         self.cluster.probes.hit("turns.resumed")
-        if sorted(line.moments[-1].agents) != sorted(self._declared.get(life.name, ())):
+        if sorted(lineage.moments[-1].agents) != sorted(self._declared.get(process.name, ())):
             self.cluster.probes.hit("turns.resumed_elsewhere")
 
     def line(self, session: int, incarnation: int) -> int:
-        """First session of a session's line in an incarnation."""
+        """First session of a session's lineage in an incarnation."""
         return self._line_of.get((incarnation, session), session)
 
     # --- from the log of the coordinators -----------------------------------------------------------------------------
@@ -484,16 +486,16 @@ class Turns:
         elif command["kind"] in ("register", "register-standby"):
             record = ledger.state.participants[command["participant"]]
             before = self._registered.get(record.id)
-            line = record.line or record.session
+            lineage = record.line or record.session
             if before is not None and before[0] == record.session:
                 return
-            self._registered[record.id] = (record.session, line)
+            self._registered[record.id] = (record.session, lineage)
             declared = self._declared.get(record.id, record.declared)
             self._declared[record.id] = record.declared
-            if line != record.session:
-                if before is None or before[1] != line:
-                    raise Violation("I24", f"{record.id} goes on as line {line}, it was {before}")
-                self._line_of[ledger.state.incarnation, record.session] = line
+            if lineage != record.session:
+                if before is None or before[1] != lineage:
+                    raise Violation("I24", f"{record.id} goes on as line {lineage}, it was {before}")
+                self._line_of[ledger.state.incarnation, record.session] = lineage
             elif self.cluster.options.database and record.id in ledger.state.topology.dismissed:
                 self._never_began(record.id, (record.id, ledger.state.incarnation, before[1] if before else 0))
             elif before is not None and any(
@@ -507,28 +509,34 @@ class Turns:
 
     def _check_needed(self, key: tuple[str, int, int], *, excused: bool) -> None:
         """With logs and ledger in one database, check that a recovery worker continues the log, even an empty one."""
-        line, states = self._lines.get(key), self.cluster.oracles.history.states
-        in_epoch = line is not None and any(states.get(epoch) == "committed" for _, epoch in line.cuts)
+        lineage, states = self._lines.get(key), self.cluster.oracles.history.states
+        in_epoch = lineage is not None and any(states.get(epoch) == "committed" for _, epoch in lineage.cuts)
         if not (excused or in_epoch or self._begun_anew or self.may_go_back or self._base_is_gone(key[0])):
             raise Violation("I31", f"the recovery worker of {key[0]} discards its log and forces a rollback")
 
     def _never_began(self, name: str, before: tuple[str, int, int]) -> None:
         """Check that a lost member that was dismissed without a rollback had no agents."""
-        line = self._lines.get(before)
-        if line is not None and line.moments[-1].agents:
+        lineage = self._lines.get(before)
+        if lineage is not None and lineage.moments[-1].agents:
             raise Violation("I31", f"the cluster goes on without {name}, which had agents")
         self.cluster.probes.hit("turns.went_on_without")
 
     def _begins_anew(self, name: str, before: tuple[str, int, int], *, begun: bool) -> None:
         """Check that a member had a valid reason to restart without its log, which forces a rollback."""
         disk = self.cluster.disk_of(name)
-        line = self._lines.get(before)
+        lineage = self._lines.get(before)
         if disk.harmed:
             disk.harmed = False
             self.cluster.probes.hit("turns.harmed_disk")
         elif self.may_go_back:
             self.cluster.probes.hit("recover.log_given_up")
-        elif begun and line is not None and not line.over and self._was_seen(line) and not self._base_is_gone(name):
+        elif (
+            begun
+            and lineage is not None
+            and not lineage.over
+            and self._was_seen(lineage)
+            and not self._base_is_gone(name)
+        ):
             raise Violation(
                 "I31",
                 f"{name} discards its log although its disk is intact and its work was observed: {before}",
@@ -536,27 +544,27 @@ class Turns:
         self._begun_anew[name] = None
 
     def _has_lost(self, key: tuple[str, int, int], ledger: Ledger) -> bool:
-        """Whether other participants have agents of a line by now, or will have them."""
-        line = self._lines.get(key)
-        agents = () if line is None else line.moments[-1].agents
+        """Whether other participants have agents of a lineage by now, or will have them."""
+        lineage = self._lines.get(key)
+        agents = () if lineage is None else lineage.moments[-1].agents
         member = next(member for member in ledger.state.topology.members if member.id == key[0])
         if not member.agents and not member.hosts:
             return True  # it had nothing to lose, so it counts as one that has left
-        if line is not None and member.resumed != line.moments[-1].resumed and not self.cluster.options.database:
+        if lineage is not None and member.resumed != lineage.moments[-1].resumed and not self.cluster.options.database:
             return True  # it died before its log had the agents that it was given
         return any(
             agent in self._adopting or ledger.participants.host_of(agent) not in {None, key[0]} for agent in agents
         )
 
-    def _was_seen(self, line: _Line) -> bool:
-        """Whether anybody has seen anything of the line's work."""
-        states, base = self.cluster.oracles.history.states, self._bases.get(line.life.name)
-        # An epoch may commit before a slow disk has the line's base. Its cut then has none of the line's work.
-        has_base = base is not None and (base.incarnation, base.line) == (line.life.incarnation, line.life.line)
-        cuts = (epoch for number, epoch in line.cuts if has_base or number > line.beginning)
+    def _was_seen(self, lineage: _Line) -> bool:
+        """Whether anybody has seen anything of the lineage's work."""
+        states, base = self.cluster.oracles.history.states, self._bases.get(lineage.life.name)
+        # An epoch may commit before a slow disk has the lineage's base. Its cut then has none of the lineage's work.
+        has_base = base is not None and (base.incarnation, base.line) == (lineage.life.incarnation, lineage.life.line)
+        cuts = (epoch for number, epoch in lineage.cuts if has_base or number > lineage.beginning)
         return (
-            any(stream.delivered for stream in line.life.outgoing_ever)
-            or bool(self._ghost.outputs.taken_of(line.life.line, line.life.incarnation))
+            any(stream.delivered for stream in lineage.life.outgoing_ever)
+            or bool(self._ghost.outputs.taken_of(lineage.life.line, lineage.life.incarnation))
             or any(states.get(epoch) in ("sealed", "committed") for epoch in cuts)
         )
 
@@ -582,23 +590,23 @@ class Turns:
         # The cluster waits for a participant that stays away, for as long as the policy says.
         takeover_ns = self.cluster.options.takeover_ns
         stays_away = 0 < takeover_ns < PATIENT_NS or cause.partition(" ")[0] in self.cluster.absent
-        stays_away &= not self.cluster.options.database  # another host goes on from its log
+        stays_away &= not self.cluster.options.database  # another host continues from its log
         unfinished = incarnation > 2 and not self._ghost.rollbacks.has_begun(incarnation - 1)
         from_recording = self.cluster.recorded is not None and not self._ghost.rollbacks.has_begun(incarnation - 1)
         if not (self._begun_anew or unfinished or asked or stays_away or from_recording or self.may_go_back):
             raise Violation("I31", f"incarnation {incarnation} starts with an unnecessary rollback: {cause}")
         self._begun_anew.clear()
         self.may_go_back = False
-        # Lines end with their incarnation.
+        # Lineages end with their incarnation.
         self._registered = {name: (session, session) for name, (session, _) in self._registered.items()}
 
 
-def _key(life: GhostLife) -> tuple[str, int, int]:
-    return life.name, life.incarnation, life.line
+def _key(process: GhostLife) -> tuple[str, int, int]:
+    return process.name, process.incarnation, process.line
 
 
-def _number(moment: Moment) -> int:
-    return moment.number
+def _number(point: Moment) -> int:
+    return point.number
 
 
 def _shown(state: bytes) -> str:

@@ -37,22 +37,22 @@ class WaitingJudge(ShardJudge):
     def require(self, holds: bool, otherwise: str) -> None:  # noqa: FBT001 - as assert
         self.expect(holds, otherwise, "I62")
 
-    def has_answer(self, life: ParticipantLife, token: str) -> bool:
+    def has_answer(self, process: ParticipantLife, token: str) -> bool:
         """Whether a user was told that this process's effect ledger has the question's outcome."""
-        return ("" if self._shared else life.name, token) in self._answered
+        return ("" if self._shared else process.name, token) in self._answered
 
-    def answered(self, life: ParticipantLife, asked: Question, taken: int | None) -> None:
+    def answered(self, process: ParticipantLife, asked: Question, taken: int | None) -> None:
         """Record that a question is closed. `taken` is the user's answer if it was the one accepted."""
-        self._answered.add(("" if self._shared else life.name, asked.token))
+        self._answered.add(("" if self._shared else process.name, asked.token))
         if taken is not None:
-            self.seen(life, asked.question, taken)
+            self.seen(process, asked.question, taken)
 
-    def seen(self, life: ParticipantLife, question: str, value: int) -> None:
+    def seen(self, process: ParticipantLife, question: str, value: int) -> None:
         """Check that users and turns all see the same answer to a question."""
         first = self._values.setdefault(question, value)
         # A cancellation withdraws a question, and after a rollback it may be asked under another token.
         if self._shared and question.partition(" ")[0] not in self.cancelled:
-            self.require(first == value, f"{question} has the answers {first} and {value}, at {life.name}")
+            self.require(first == value, f"{question} has the answers {first} and {value}, at {process.name}")
 
     def demand_done(self, cluster: SimulatedCluster) -> None:
         """Require all jobs to finish and no question to stay listed once the faults have ended.
@@ -70,10 +70,12 @@ class WaitingJudge(ShardJudge):
     def _left(self, cluster: SimulatedCluster) -> list[str]:
         if not cluster.all_members():
             return ["not all are members"]
-        lives = cluster.lives.values()
-        hosts: list[AgentHost] = [host for life in lives for host in life.ghost.sleep.hosts()]
+        processes = cluster.lives.values()
+        hosts: list[AgentHost] = [host for process in processes for host in process.ghost.sleep.hosts()]
         if waiting := [f"the turn of {host.id}" for host in hosts if host.unhandled()]:
             return waiting
         done = {name for host in hosts for name, end in cast("Any", host.agent).ends.items() if end}
-        listed = [f"the question {question.question}" for life in lives for question in life.participant.questions()]
+        listed = [
+            f"the question {question.question}" for process in processes for question in process.participant.questions()
+        ]
         return [*listed, *sorted(self.given - self.cancelled - done)]

@@ -2,8 +2,8 @@
 
 Both checks read what would remain if all processes crashed and the power failed now:
 
-* `check_durable`, for every manifest: each object exists with the bytes that the other oracles verified.
-* `check_verified`, for every fourth: Cleancut's own `protocol.offline.verify` must report nothing. Mutants test that
+* `check_durable`, forevery manifest: each object exists with the bytes that the other oracles verified.
+* `check_verified`, forevery fourth: Cleancut's own `protocol.offline.verify` must report nothing. Mutants test that
   this verification is complete.
 """
 
@@ -25,7 +25,7 @@ VERIFIED_EVERY: Final = 4
 
 
 def check_durable(cluster: SimulatedCluster, reader: Judgement) -> None:
-    """Judge one manifest.
+    """Check one manifest.
 
     Raises:
         Violation: I12.
@@ -48,7 +48,7 @@ def check_durable(cluster: SimulatedCluster, reader: Judgement) -> None:
 
 
 def check_verified(cluster: SimulatedCluster, epoch: int, data: bytes, *, deep: bool) -> None:
-    """Judge one manifest with the product's own verification.
+    """Check one manifest with the product's own verification.
 
     Raises:
         Violation: I12.

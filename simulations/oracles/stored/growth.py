@@ -49,7 +49,7 @@ class Part(NamedTuple):
     touched: int
     keys: int
     base: Chunks
-    """Chunks of the keyed field when it was last written anew."""
+    """Chunks of the keyed field when it was last rewritten."""
     packs: frozenset[str]
     """All packs that it needs."""
     base_keys: int = 0
@@ -65,7 +65,7 @@ class GrowthLedger:
         """(session, agent, epoch) -> part."""
 
     def judge(self, cluster: SimulatedCluster, reader: EpochReader, agent: str) -> None:
-        """Judge one agent of one manifest.
+        """Check one agent of one manifest.
 
         Raises:
             Violation: L6.
@@ -87,10 +87,10 @@ class GrowthLedger:
 
 
 def judge_growth(where: str, before: Part | None, agent: AgentSnapshot, fields: dict[str, Any]) -> tuple[Part, str]:
-    """Judge one agent against the epoch before.
+    """Check one agent against the epoch before.
 
     Args:
-        where: For the text.
+        where: Context for the failure message.
         before: Its part of the epoch on which this one builds; None: there is none.
         agent: Its part of this epoch.
         fields: Its recorded state.

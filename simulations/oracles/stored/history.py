@@ -102,89 +102,92 @@ class TurnHistory:
         self._order: list[_Happened] = []
         self._ends = StepEnds(cluster)
         self._waited: dict[tuple[ParticipantLife, int], list[tuple[str, bytes]]] = {}
-        """Process and epoch -> the agents and turns of tasks that waited for a person at its cut."""
+        """Process and epoch -> the agents and turns of tasks that waited for a user at its cut."""
         self.began_from: dict[int, int] = {}
         """Incarnation -> its epoch."""
 
-    def watch(self, life: ParticipantLife, driver: Driver) -> None:
+    def watch(self, process: ParticipantLife, driver: Driver) -> None:
         """Intercept this process's turn commits and history uploads."""
         if driver.steps is not None:
             self._ends.watch(driver.steps)
         committed = driver.scheduler._committed  # noqa: SLF001 - observers are told only of turns that send
 
         def watched(runner: Any, turn: Turn, *more: Any, **how: Any) -> None:  # noqa: ANN401 - the method's own
-            self.note(life, turn.envelope.target, turn.envelope.turn_id)
+            self.note(process, turn.envelope.target, turn.envelope.turn_id)
             committed(runner, turn, *more, **how)
 
         vars(driver.scheduler)["_committed"] = watched
-        attempt, puts = driver.history._attempt, self._puts.setdefault(life, _Puts())  # noqa: SLF001 - no store sees a put that hangs
+        attempt, puts = driver.history._attempt, self._puts.setdefault(process, _Puts())  # noqa: SLF001 - no store sees a put that hangs
 
         async def attempted(through: tuple[int, int], seconds: float) -> None:
             puts.open = True
             await attempt(through, seconds)
             if driver.history._has_stored(through) or not driver.lifetime.closed:  # noqa: SLF001 - a fenced process puts nothing
-                puts.open, puts.late_until = False, min(puts.late_until, life.now)
+                puts.open, puts.late_until = False, min(puts.late_until, process.now)
 
         vars(driver.history)["_attempt"] = attempted
 
-    def note(self, life: ParticipantLife, agent: str, turn: bytes) -> None:
+    def note(self, process: ParticipantLife, agent: str, turn: bytes) -> None:
         """Record a committed turn, or the agent's deletion if `turn` is empty."""
-        if life in self._of:
-            self._order.append(_Happened(life, agent, turn))
-            self._of[life].happened.append(self._order[-1])
+        if process in self._of:
+            self._order.append(_Happened(process, agent, turn))
+            self._of[process].happened.append(self._order[-1])
 
-    def replayed(self, life: ParticipantLife, number: int, recovered: Recovered | None) -> None:
+    def replayed(self, process: ParticipantLife, number: int, recovered: Recovered | None) -> None:
         """Record how far a process replayed its log. Later record numbers may be reused if it exits early."""
-        if self._cluster.fleet.has_lost_log(life.ghost):
+        if self._cluster.fleet.has_lost_log(process.ghost):
             # Its successor may already be running, and this process can write nothing more.
             return
         if recovered is None:
             # It has no log to continue, and another process may still create one.
             return
-        self._found[life] = number
+        self._found[process] = number
         # Records appended during the replay may fence this process. It then exits and its successor finds them.
-        if self._cluster.ghost.turns.is_raced(life.ghost):
-            self._raced.add(life)
+        if self._cluster.ghost.turns.is_raced(process.ghost):
+            self._raced.add(process)
         else:
-            self._log_ends(life)
+            self._log_ends(process)
 
-    def claimed(self, life: ParticipantLife) -> None:
+    def claimed(self, process: ParticipantLife) -> None:
         """Record that a process took over its log by appending to it."""
-        if life in self._raced:
-            self._log_ends(life)
+        if process in self._raced:
+            self._log_ends(process)
 
-    def _log_ends(self, life: ParticipantLife) -> None:
-        number = self._found[life]
-        self._replayed[life.name] = min(number, self._replayed.get(life.name, number))
+    def _log_ends(self, process: ParticipantLife) -> None:
+        number = self._found[process]
+        self._replayed[process.name] = min(number, self._replayed.get(process.name, number))
 
-    def begins(self, life: ParticipantLife, *, resumed: bool) -> None:
+    def begins(self, process: ParticipantLife, *, resumed: bool) -> None:
         """Attach a process to its lineage when its agents start, unless it has been superseded."""
-        if life.ghost.superseded:
+        if process.ghost.superseded:
             return
         newest = max(self._cluster.oracles.history.started, default=0)
-        line = self._lines.setdefault((life.ghost.incarnation, life.ghost.line), _Line(newest))
-        replayed = self._replayed.pop(life.name, self._found.get(life, 0))
+        lineage = self._lines.setdefault((process.ghost.incarnation, process.ghost.line), _Line(newest))
+        replayed = self._replayed.pop(process.name, self._found.get(process, 0))
         if resumed:
-            for event in line.happened:
+            for event in lineage.happened:
                 event.lost |= event.logged > replayed
-            self._of = {other: its_lineage for other, its_lineage in self._of.items() if its_lineage is not line}
-            line.flushed = len(line.happened)
-        self._of[life] = line
+            self._of = {other: its_lineage for other, its_lineage in self._of.items() if its_lineage is not lineage}
+            lineage.flushed = len(lineage.happened)
+        self._of[process] = lineage
 
-    def flushed(self, life: ParticipantLife, number: int) -> None:
+    def flushed(self, process: ParticipantLife, number: int) -> None:
         """Record that the log up to record `number` covers all events so far."""
-        if (line := self._of.get(life)) is not None:
-            for event in line.happened[line.flushed :]:
+        if (lineage := self._of.get(process)) is not None:
+            for event in lineage.happened[lineage.flushed :]:
                 event.logged = number
-            line.flushed = len(line.happened)
+            lineage.flushed = len(lineage.happened)
 
-    def cut(self, life: ParticipantLife, epoch: int, deadline: int) -> None:
+    def cut(self, process: ParticipantLife, epoch: int, deadline: int) -> None:
         """Record a cut and the turns that were waiting for a user at that time."""
-        if (line := self._of.get(life)) is not None:
-            line.cuts[epoch], line.cut_by[epoch] = len(line.happened), life
-            self._puts[life].cuts[epoch] = life.now, life.now + min(UPLOAD_RETRY_NS, (deadline - life.now) // 2)
-            hosts = () if life.driver is None else life.driver.core.roster.hosts
-            self._waited[life, epoch] = [
+        if (lineage := self._of.get(process)) is not None:
+            lineage.cuts[epoch], lineage.cut_by[epoch] = len(lineage.happened), process
+            self._puts[process].cuts[epoch] = (
+                process.now,
+                process.now + min(UPLOAD_RETRY_NS, (deadline - process.now) // 2),
+            )
+            hosts = () if process.driver is None else process.driver.core.roster.hosts
+            self._waited[process, epoch] = [
                 (host.id, host.mailbox[0][0].turn_id)
                 for host in hosts
                 if host.parked
@@ -192,22 +195,22 @@ class TurnHistory:
                 if host.history is not None and host.mailbox[0][0].origin
             ]
 
-    def reported(self, life: ParticipantLife, epoch: int) -> None:
+    def reported(self, process: ParticipantLife, epoch: int) -> None:
         """Record that a process reported its snapshot, with or without its history records uploaded."""
-        line = self._of.get(life)
-        if line is None or line.cut_by.get(epoch) is not life:
+        lineage = self._of.get(process)
+        if lineage is None or lineage.cut_by.get(epoch) is not process:
             return
-        puts = self._puts[life]
+        puts = self._puts[process]
         cut_at, long_enough = puts.cuts.pop(epoch)
-        if puts.open and life.now >= long_enough:
+        if puts.open and process.now >= long_enough:
             puts.late_until = 1 << 62
         if puts.late_until >= cut_at:
             self._cluster.probes.hit("history.left_behind")
             puts.without.add(epoch)
-            puts.at_risk[epoch] = line.happened[line.awaited : line.cuts[epoch]]
+            puts.at_risk[epoch] = lineage.happened[lineage.awaited : lineage.cuts[epoch]]
         else:
             puts.at_risk = {later: events for later, events in puts.at_risk.items() if later > epoch}
-            line.awaited = max(line.awaited, line.cuts[epoch])
+            lineage.awaited = max(lineage.awaited, lineage.cuts[epoch])
 
     def judge_end(self) -> None:
         """Compare the recorded turns with the stored history. Raises `Violation`."""
@@ -218,9 +221,9 @@ class TurnHistory:
         self._demand_caught_up()
         lost_on_exit = {
             id(event)
-            for life, puts in self._puts.items()
+            for process, puts in self._puts.items()
             for epoch, happened in puts.at_risk.items()
-            if not life.alive and puts.open and self._is_committed(epoch)
+            if not process.alive and puts.open and self._is_committed(epoch)
             for event in happened
         }
         # Follow the rollbacks backwards to find the epoch up to which each incarnation's work survives.
@@ -231,13 +234,13 @@ class TurnHistory:
             until[incarnation] = epoch
         # Per event: its incarnation, whether it survives all rollbacks, and whether the store must have it.
         known: dict[int, tuple[int, bool, bool]] = {}
-        last_stored = {life: at for at, life in self._stored()}
-        for (incarnation, _), line in self._lines.items():
+        last_stored = {process: at for at, process in self._stored()}
+        for (incarnation, _), lineage in self._lines.items():
             reach = until.get(incarnation, 0)
             # A lineage that predates the epoch but is not in it had already left, so none of its work is undone.
-            survives = line.cuts.get(reach, len(line.happened) if line.after < reach else 0)
-            stored = max((count for epoch, count in line.cuts.items() if self._is_committed(epoch)), default=0)
-            for index, event in enumerate(line.happened):
+            survives = lineage.cuts.get(reach, len(lineage.happened) if lineage.after < reach else 0)
+            stored = max((count for epoch, count in lineage.cuts.items() if self._is_committed(epoch)), default=0)
+            for index, event in enumerate(lineage.happened):
                 # A process that has lived through a rollback stores what it did before with its next epoch.
                 due = index < stored or last_stored.get(event.life, 0) > incarnation
                 due &= id(event) not in lost_on_exit
@@ -256,7 +259,7 @@ class TurnHistory:
                     allowed[event.agent] = Counter(
                         {key: 1 for key in allowed.get(event.agent, ()) if key[0] > incarnation}
                     )
-        # Each agent costs a pass over all segments, so a large world is judged by a sample.
+        # Each agent costs a pass over all segments, so a large cluster is checked by a sample.
         for agent in sorted(allowed)[:: 1 + len(allowed) // 16]:
             self._compare(agent, required[agent], allowed[agent])
         if not any(key.startswith(HISTORY_PREFIX) for key in cluster.store.spoiled.meant):
@@ -268,16 +271,16 @@ class TurnHistory:
         links = {} if leader is None else leader.ledger.lineage.ancestry.links()
         segments = [Segment(store, name) for name in segments_in(list_sizes(store, HISTORY_PREFIX))]
         records = [turn for segment in segments for block in range(len(segment.spans)) for turn in segment.turns(block)]
-        line = Line([links, *(segment.links for segment in segments)])
-        self._ends.judge(records, line)
-        hidden = hidden_by((record for record in records if record.outcome == FORGOTTEN), line)
+        lineage = Line([links, *(segment.links for segment in segments)])
+        self._ends.judge(records, lineage)
+        hidden = hidden_by((record for record in records if record.outcome == FORGOTTEN), lineage)
         check_task_list(
-            store, links, [record for record in records if not (line.undone(record) or is_hidden(record, hidden))]
+            store, links, [record for record in records if not (lineage.undone(record) or is_hidden(record, hidden))]
         )
         noted = {record.message.turn_id for record in records if record.outcome == WAITING}
         forgotten = {event.agent for event in self._order if not event.turn}
-        for (life, epoch), waited in self._waited.items():
-            for agent, turn in waited if self._is_committed(epoch) and epoch not in self._puts[life].without else ():
+        for (process, epoch), waited in self._waited.items():
+            for agent, turn in waited if self._is_committed(epoch) and epoch not in self._puts[process].without else ():
                 if turn not in noted and agent not in forgotten:
                     raise Violation("I55", f"{agent} waited for a person at epoch {epoch}, and no list of tasks had it")
 
@@ -311,23 +314,23 @@ class TurnHistory:
 
     def _demand_caught_up(self) -> None:
         """Require overdue records to be uploaded once the store works again."""
-        world, late = self._cluster.world, {life: puts for life, puts in self._puts.items() if puts.at_risk}
+        world, late = self._cluster.world, {process: puts for process, puts in self._puts.items() if puts.at_risk}
 
         def behind() -> list[str]:
-            return [life.name for life, puts in late.items() if life.alive and puts.open]
+            return [process.name for process, puts in late.items() if process.alive and puts.open]
 
         if behind() and not world.run(world.now + _CAUGHT_UP_NS, until=lambda: not behind()):
             raise LivenessViolation("I55", f"the store works, and the records of {behind()} do not get there")
 
     def _demand_told(self) -> None:
         """With a store that rejects all records, require an alert from each process that knows of a committed turn."""
-        for life, line in self._of.items():
-            kept = life.ghost.kept
-            if not life.alive or life.driver is None or line.cut_by.get(kept) is not life:
+        for process, lineage in self._of.items():
+            kept = process.ghost.kept
+            if not process.alive or process.driver is None or lineage.cut_by.get(kept) is not process:
                 continue
-            owes = any(event.life is life for event in line.happened[: line.cuts[kept]])
-            if owes and INCOMPLETE_HISTORY not in life.driver.alerts.collect().totals:
-                raise Violation("I55", f"the store lacks the records of {life.name}, and no alert says so")
+            owes = any(event.life is process for event in lineage.happened[: lineage.cuts[kept]])
+            if owes and INCOMPLETE_HISTORY not in process.driver.alerts.collect().totals:
+                raise Violation("I55", f"the store lacks the records of {process.name}, and no alert says so")
 
     def _is_committed(self, epoch: int) -> bool:
         return self._cluster.oracles.history.states.get(epoch) == "committed"
@@ -336,10 +339,10 @@ class TurnHistory:
         """Return (incarnation, process) for each process whose records a committed epoch uploaded, oldest first."""
         return sorted(
             (
-                (incarnation, life)
-                for (incarnation, _), line in self._lines.items()
-                for epoch, life in line.cut_by.items()
-                if self._is_committed(epoch) and (life.alive or epoch not in self._puts[life].without)
+                (incarnation, process)
+                for (incarnation, _), lineage in self._lines.items()
+                for epoch, process in lineage.cut_by.items()
+                if self._is_committed(epoch) and (process.alive or epoch not in self._puts[process].without)
             ),
             key=lambda pair: pair[0],
         )

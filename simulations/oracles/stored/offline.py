@@ -81,7 +81,7 @@ class _Interrupted(Exception):
 
 
 class _Agent(NamedTuple):
-    """One agent at a cut, as the ghost log has it."""
+    """One agent at a cut, as the ground truth has it."""
 
     state: bytes
     """Empty: only the agent's own code can read it."""
@@ -228,7 +228,7 @@ class _Tools:
         changes = list(changes_between(*readers))
         added_or_removed = {change.agent for change in changes if change.kind == "agent" and not change.path}
         _same("agents that have come or gone", sorted(added_or_removed), sorted(before.keys() ^ after.keys()))
-        # `copy` has shown that these readers give the states of the ghost log.
+        # `copy` has shown that these readers give the states of the ground truth.
         differ = []
         for agent in sorted(before.keys() & after.keys()):
             old_fields, new_fields = (reader.state(agent).fields for reader in readers)
@@ -275,7 +275,7 @@ class _Tools:
         _same("bytes of orphans", usage.orphan_bytes, len(_ORPHAN))
         agents = {agent for seen in self._seen.values() for agent in seen}
         for epoch in self.epochs:
-            # An epoch keeps the whole last snapshot of a member that has left, also for agents that have moved on since.
+            # An epoch keeps a departed member's entire final snapshot, including agents that have moved since.
             left = {row.participant for row in EpochReader.open(self._store, epoch).manifest.members if row.left}
             agents |= {reference.agent for reference in walk_epoch(self._store, epoch) if reference.participant in left}
         _same("agents that no epoch has", sorted({share.name for share in usage.agents} - agents), [])
@@ -308,7 +308,7 @@ class _Tools:
         ledger = Ledger(cluster.name)
         traces = read_traces(self._store, self._keys, None)
         _same("an empty ledger may lead", not traces.unknown_to(ledger.state), False)  # noqa: FBT003 - a value
-        newest = max(cluster.log.lives.values(), key=lambda life: life.applied)
+        newest = max(cluster.log.lives.values(), key=lambda process: process.applied)
         ledger.load(newest.ledger.dump())
         _same("what the true ledger does not know", traces.unknown_to(ledger.state), "")
         self._recover_from(self.epochs, [])
@@ -317,7 +317,7 @@ class _Tools:
 
     def _recover_from(self, intact: list[int], surviving_ledgers: list[Ledger]) -> None:
         cluster, history = self._cluster, self._history
-        # Only a ledger knows what an operator has given up.
+        # Only a ledger knows what an operator has abandoned.
         wanted = max((epoch for epoch in intact if not (surviving_ledgers and epoch in history.given_up)), default=0)
         try:
             state = make_anew(

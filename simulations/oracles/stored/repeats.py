@@ -35,7 +35,7 @@ class Repeats:
         self._last: dict[str, tuple[int, LocalSnapshot, GhostCut]] = {}
 
     def judge(self, reader: Judgement) -> None:
-        """Judge one manifest. Raises `Violation`."""
+        """Check one manifest. Raises `Violation`."""
         cluster, epoch = self._cluster, reader.manifest.epoch
         cuts = cuts_of(cluster.ghost, reader.manifest)
         if reader.manifest.table:

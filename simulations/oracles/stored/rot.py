@@ -190,7 +190,7 @@ def _healable(cluster: SimulatedCluster) -> list[str]:
     """Objects of the newest epoch that only running participants need."""
     if not (epoch := cluster.oracles.history.committed):
         return []
-    running = {name for name, life in cluster.lives.items() if life.member}
+    running = {name for name, process in cluster.lives.items() if process.member}
     named = list(walk_epoch(cluster.store.meant, epoch))
     return sorted(
         {reference.key for reference in named}
