@@ -154,7 +154,7 @@ class EpochHistory:
             self._cluster.ghost.turns.rolled_back(incarnation, cause)
         newest, self.recoverable = self.recoverable, epoch
         if epoch in self.given_up:
-            raise Violation("I31", f"incarnation {incarnation} goes back to epoch {epoch}, which was given up before")
+            raise Violation("I31", f"incarnation {incarnation} rolls back to epoch {epoch}, which was given up before")
         after = [number for number, state in self.states.items() if number > epoch and state == "committed"]
         skipped = [number for number in after if number <= newest and number not in self.given_up]
         self.given_up.update(dict.fromkeys(after))
@@ -163,30 +163,30 @@ class EpochHistory:
         if self._cluster.options.refuse:
             raise Violation(
                 "I31",
-                f"incarnation {incarnation} goes back to epoch {epoch}, against the policy; {newest} is committed",
+                f"incarnation {incarnation} rolls back to epoch {epoch}, against the policy; {newest} is committed",
             )
         if epoch > newest or not all(was_spoiled(self._cluster, number) for number in skipped):
-            raise Violation("I31", f"incarnation {incarnation} goes back to epoch {epoch}; {newest} is committed")
+            raise Violation("I31", f"incarnation {incarnation} rolls back to epoch {epoch}; {newest} is committed")
         self._cluster.probes.hit("restore.older_epoch")
 
     def _forsaken(self, coordinator: CoordinatorLife, number: int) -> None:
         """Check that an abandoned epoch was sealed and has a durable tombstone in place of its manifest."""
         record = coordinator.ledger.epochs.get(number)
         if self.states.get(number) != "sealed" or record is None or record.state != "aborted":
-            raise Violation("I11", f"epoch {number} is {self.states.get(number)} and forsaken")
+            raise Violation("I11", f"epoch {number} is {self.states.get(number)} and abandoned")
         store, key = self._cluster.store, manifest_key(number)
         if key not in store.spoiled.meant:
             stored = store.durable(key)
             if number in self.manifests:
-                raise Violation("I11", f"epoch {number} is forsaken, and its manifest has been visible")
+                raise Violation("I11", f"epoch {number} is abandoned, and its manifest has been visible")
             if stored is None or decode_tombstone(stored) is None:
-                raise Violation("I12", f"epoch {number} is forsaken, and its manifest can still come")
+                raise Violation("I12", f"epoch {number} is abandoned, and its manifest can still come")
         abort = record.abort
         if abort is None or not (abort.cause and abort.phase):
-            raise Violation("P4", f"epoch {number} is forsaken without phase and cause")
+            raise Violation("P4", f"epoch {number} is abandoned without phase and cause")
         without_cause = abort.phase == "manifest" and number not in self._cluster.rotten_reads
         if without_cause and "forsaken" not in abort.cause and not _is_of_later_format(store.durable(key)):
-            raise Violation("P4", f"epoch {number} is forsaken although all that was read is right: {abort.cause}")
+            raise Violation("P4", f"epoch {number} is abandoned although all that was read is right: {abort.cause}")
         self.states[number] = "aborted"
         self.forsaken[number] = None
         self.aborts += 1
@@ -207,7 +207,7 @@ class EpochHistory:
         for number in self.forsaken:
             data = self._cluster.store.visible(manifest_key(number))
             if data is not None and digest(data) == self.sealed[number]:
-                raise Violation("I11", f"epoch {number} was forsaken and has a manifest")
+                raise Violation("I11", f"epoch {number} was abandoned and has a manifest")
 
     def check_replicas(self) -> None:
         """At the end of a run, check that replicas at the same log index are identical.
@@ -290,14 +290,14 @@ class EpochHistory:
         if sealed is None:
             raise Violation("I9", f"the manifest of epoch {number} is visible and no entry has sealed it")
         if number in self.forsaken:
-            raise Violation("I11", f"the manifest of epoch {number} is visible, which was forsaken")
+            raise Violation("I11", f"the manifest of epoch {number} is visible, which was abandoned")
         if sealed != digest(data):
             raise Violation("I9", f"epoch {number} is sealed with {sealed}, its manifest is {digest(data)}")
 
     def told(self, name: str, number: int, outcome: str) -> None:
         """Check the epoch outcome that was reported to a participant."""
         if self.states.get(number) != outcome:
-            raise Violation("I11", f"{name} hears that epoch {number} is {outcome}; it is {self.states.get(number)}")
+            raise Violation("I11", f"{name} was told that epoch {number} is {outcome}; it is {self.states.get(number)}")
 
 
 def _is_of_later_format(data: bytes | None) -> bool:

@@ -525,7 +525,7 @@ class GhostLife:
         outcome = "committed" if effect.committed else "aborted"
         known = self.ends.setdefault(int(effect.epoch), outcome)
         if known != outcome:
-            raise Violation("I11", f"{self.name} hears that epoch {effect.epoch} is {outcome}, before: {known}")
+            raise Violation("I11", f"{self.name} was told that epoch {effect.epoch} is {outcome}, before: {known}")
         self._ghost.oracles.told(self.name, int(effect.epoch), outcome)
 
 

@@ -87,7 +87,7 @@ def _connected(url: str) -> Any:  # noqa: ANN401 - distributed lacks useful type
         distributed = importlib.import_module("distributed")
     except ImportError as error:
         raise Failure(
-            Exit.USAGE, f"--dask needs Dask, which is not installed ({error})", "pip install 'dask[distributed]'"
+            Exit.USAGE, f"--dask needs Dask, which is not installed ({error})", "pip install distributed"
         ) from None
     _check_url(url)
     # A lost scheduler is reported once, below, and not by Dask's loggers.

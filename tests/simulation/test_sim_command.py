@@ -148,7 +148,7 @@ def test_a_file_of_another_build_is_run_with_a_warning(cli, file, tmp_path):
     code, _, err = cli("replay", file)
     assert code == 0
     assert f"{file} was written by another build of Cleancut (0123456789abcdef, this is {build_digest()})" in err
-    assert "the same run has other events now" in err
+    assert "the replay produced different events" in err
     code, _, err = cli("explain", file, "--out", tmp_path / "x.svg")
     assert code == 0
     assert "another build" in err
@@ -176,13 +176,19 @@ WRONG = {
     "another document": (b'{"openapi": "3.1"}', "missing required field `format`"),
     "a later format": (changed(format=2, fault_lists=[]), "replay file of format 2; this build reads 1"),
     "an unknown field": (changed(options__colour="red"), "unknown field `colour`"),
-    "an unknown workload": (changed(options__workload="casino"), "there is no 'casino'; there are bank, "),
-    "users' agents without a test": (changed(options__workload="user"), "there is no 'user'"),
-    "an unknown topology": (changed(options__topology="torus"), "there is no 'torus'; there are mesh, "),
-    "an unknown mutant": (changed(options__mutant="dragon"), "there is no 'dragon'; there are "),
-    "an unknown fault": (changed(faults=[{"kind": "fire"}]), "kind of fault 1: there is no 'fire'"),
-    "an unknown point": (changed(faults=[{"kind": "crash-at", "point": "tea"}]), "point of fault 1: there is no 'tea'"),
-    "a stranger": (changed(faults=[{"kind": "crash", "who": "p9"}]), "fault 1 hits p9, which this world does not have"),
+    "an unknown workload": (changed(options__workload="casino"), "unknown value 'casino'; choose from bank, "),
+    "users' agents without a test": (changed(options__workload="user"), "unknown value 'user'"),
+    "an unknown topology": (changed(options__topology="torus"), "unknown value 'torus'; choose from mesh, "),
+    "an unknown mutant": (changed(options__mutant="dragon"), "unknown value 'dragon'; choose from "),
+    "an unknown fault": (changed(faults=[{"kind": "fire"}]), "kind of fault 1: unknown value 'fire'"),
+    "an unknown point": (
+        changed(faults=[{"kind": "crash-at", "point": "tea"}]),
+        "point of fault 1: unknown value 'tea'",
+    ),
+    "a stranger": (
+        changed(faults=[{"kind": "crash", "who": "p9"}]),
+        "fault 1 targets p9, which is not in this cluster",
+    ),
     "too many participants": (changed(options__nodes=10**9), "nodes is 1000000000; it has to be 2 to 1000"),
     "no participants": (changed(options__nodes=0), "nodes is 0; it has to be 2 to"),
     "a negative time": (changed(options__faults_ns=-5), "faults_ns is -5"),
@@ -225,7 +231,7 @@ def test_a_folder_or_an_endless_file_is_wrong_usage(cli, tmp_path):
         (["--seed", "1", "--nodes", "1000000"], "range"),
         (["--seed", "1", "--seconds", "1e9"], "range"),
         (["--seed", "1", "--steps", 10**20], "steps_max is 100000000000000000000; it has to be"),
-        (["--seed", "1", "--mutant", "dragon"], "there is no 'dragon'"),
+        (["--seed", "1", "--mutant", "dragon"], "unknown value 'dragon'"),
         (["--seed", "1", "--faults", "fire"], "unknown kind 'fire'"),
         (["--seed", "1", "--workload", "casino"], "'casino' is not one of"),
         ([], "Missing option '--seed'"),

@@ -285,9 +285,9 @@ def test_a_rare_state_that_was_not_reached_fails_the_sweep_only_on_demand(sweep)
         (["--seeds", "9..1"], "is not A..B"),
         (["--seeds", "0.." + "9" * 5000], "is not A..B"),
         (["--seeds", "-1..3"], "is not A..B"),
-        (["--dask", "anywhere"], "'anywhere' is no address of a Dask scheduler"),
-        (["--dask", "smb://host:1"], "no address"),
-        (["--dask", "tcp://host:99999"], "no address"),
+        (["--dask", "anywhere"], "'anywhere' is not a valid Dask scheduler address"),
+        (["--dask", "smb://host:1"], "not a valid Dask scheduler address"),
+        (["--dask", "tcp://host:99999"], "not a valid Dask scheduler address"),
         (["--save", __file__], "is a file"),
     ],
 )
@@ -303,4 +303,4 @@ def test_without_dask_the_extra_is_named(sweep, monkeypatch):
     code, _, err = sweep("--dask", "tcp://127.0.0.1:8786")
     assert code == 2
     assert "--dask needs Dask, which is not installed" in err
-    assert "pip install 'cleancut[dask]'" in err
+    assert "pip install distributed" in err

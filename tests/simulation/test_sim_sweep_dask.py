@@ -207,7 +207,7 @@ def test_a_worker_of_another_build_is_refused_by_name(tree, tmp_path):
     assert ran.returncode == 6, ran.stderr
     assert "the Dask worker tcp://127.0.0.1:" in ran.stderr
     assert "runs another build of Cleancut (" in ran.stderr
-    assert "install this very commit there" in ran.stderr
+    assert "install the same commit on that worker" in ran.stderr
 
 
 @pytest.mark.thorough

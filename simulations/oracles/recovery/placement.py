@@ -116,7 +116,7 @@ class Placements:
         if request is not None and request.allow_unclaimed:
             self._given_up.update(dict.fromkeys(dropped))
         elif not self._given_up.keys() >= {*dropped}:
-            raise Violation("I35", f"{where}: {dropped} are given up, and nobody has allowed it")
+            raise Violation("I35", f"{where}: {dropped} were abandoned without permission")
         hosts: dict[str, list[str]] = {}
         for member in ledger.state.topology.members:
             for agent in (*member.agents, *filter(member.shards.__contains__, held)):

@@ -90,7 +90,7 @@ class Rollbacks:
         ):
             if any(not isinstance(effect, SendControl) for effect in effects):
                 raise Violation(
-                    "I27", f"{process.name}: a repeated order into incarnation {command.incarnation} has an effect"
+                    "I27", f"{process.name}: a repeated restore of incarnation {command.incarnation} has an effect"
                 )
             cluster.probes.hit("restore.repeated")
 

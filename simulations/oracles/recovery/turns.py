@@ -271,12 +271,12 @@ class Turns:
         if cluster.options.brisk and base.outline is None and not (lineage and lineage.by_stand_in):
             lineage = self._lines[key] = self._begun_by_stand_in(process, lineage, base, hosts)
         if lineage is None:
-            raise Violation("I17", f"{name} comes back from the log of line {base.line}, which never began")
+            raise Violation("I17", f"{name} comes back from the log of lineage {base.line}, which never began")
         self._came_back[name] = key, number
         if lineage.over:
             return
         point = self._moment_of(name, lineage, number)
-        where = f"{name}, line {base.line}, comes back from record {number} (moment {point.number})"
+        where = f"{name}, lineage {base.line}, recovers from record {number} (recovery point {point.number})"
         self._compare(where, process.agents_now(hosts), point, unrouted)
         self._check_seen(where, lineage, point)
         self._check_acknowledged(where, name, base, streams)
@@ -444,11 +444,15 @@ class Turns:
         incarnation = process.machine_incarnation
         named = self.line(process.session, incarnation)
         if lineage is None or key != (process.name, incarnation, named):
-            raise Violation("I24", f"{process.name} goes on in {incarnation} as line {named}, and its log is {key}")
+            raise Violation(
+                "I24", f"{process.name} continues in {incarnation} as lineage {named}, and its log is {key}"
+            )
         # A process whose log was taken over may receive its topology late, even after a rollback.
         replaced = lineage.life.session > process.session and self.cluster.fleet.has_lost_log(process)
         if lineage.over and not replaced:
-            raise Violation("I22", f"{process.name} goes on from incarnation {lineage.life.incarnation}, which is over")
+            raise Violation(
+                "I22", f"{process.name} continues from incarnation {lineage.life.incarnation}, which is over"
+            )
         overtaken = lineage.moments[0].number > number or lineage.life.session > process.session
         if replaced or (self._claimed.get(process.name, process) is not process and overtaken):
             # This process was frozen while a successor continued from its log. It cannot know that yet and may run
@@ -459,7 +463,7 @@ class Turns:
         if lineage.life is not process:
             # Another process may have continued from the same log meanwhile. Nobody may have seen anything of its work.
             point = self._moment_of(process.name, lineage, number)
-            self._check_seen(f"{process.name} goes on from record {number}", lineage, point)
+            self._check_seen(f"{process.name} continues from record {number}", lineage, point)
             self._go_back(lineage, point)
         process.adopt(lineage.life, lineage.moments[-1])
         lineage.life = process
@@ -494,7 +498,7 @@ class Turns:
             self._declared[record.id] = record.declared
             if lineage != record.session:
                 if before is None or before[1] != lineage:
-                    raise Violation("I24", f"{record.id} goes on as line {lineage}, it was {before}")
+                    raise Violation("I24", f"{record.id} continues as lineage {lineage}, it was {before}")
                 self._line_of[ledger.state.incarnation, record.session] = lineage
             elif self.cluster.options.database and record.id in ledger.state.topology.dismissed:
                 self._never_began(record.id, (record.id, ledger.state.incarnation, before[1] if before else 0))
@@ -518,7 +522,7 @@ class Turns:
         """Check that a lost member that was dismissed without a rollback had no agents."""
         lineage = self._lines.get(before)
         if lineage is not None and lineage.moments[-1].agents:
-            raise Violation("I31", f"the cluster goes on without {name}, which had agents")
+            raise Violation("I31", f"the cluster continues without {name}, which had agents")
         self.cluster.probes.hit("turns.went_on_without")
 
     def _begins_anew(self, name: str, before: tuple[str, int, int], *, begun: bool) -> None:

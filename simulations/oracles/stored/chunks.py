@@ -82,7 +82,7 @@ class ChunkLedger:
                         )
             except StoreError as error:
                 raise Violation(
-                    "I12", f"pack {pack}, named since epoch {self._epochs[pack]}, is not whole any more: {error}"
+                    "I12", f"pack {pack}, referenced since epoch {self._epochs[pack]}, is no longer intact: {error}"
                 ) from error
 
 

@@ -38,7 +38,7 @@ def check_durable(cluster: SimulatedCluster, reader: Judgement) -> None:
     keys += map(pack_key, manifest.packs)
     for key in keys:
         if image.find(key) != seen.bytes_of(key):
-            raise Violation("I12", f"epoch {manifest.epoch} is visible, but a power cut would not leave {key} whole")
+            raise Violation("I12", f"epoch {manifest.epoch} is visible, but a power cut would not leave {key} intact")
     listed = frozenset(manifest.packs)
     for member in manifest.members:
         for ref in chunk_refs(reader.snapshot(member.participant)):

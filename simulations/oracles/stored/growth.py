@@ -129,7 +129,7 @@ def judge_growth(where: str, before: Part | None, agent: AgentSnapshot, fields: 
     if sum(new) > bound:
         raise Violation(
             "L6",
-            f"{where}: {sum(new)} new bytes; {written} were written since the epoch before, and {replaced} gave way",
+            f"{where}: {sum(new)} new bytes; {written} were written since the epoch before, and {replaced} replaced",
         )
     kept = part._replace(base=before.base, base_keys=before.base_keys, base_touched=before.base_touched)
     if all(name in entries for name in before.entries):
@@ -139,12 +139,12 @@ def judge_growth(where: str, before: Part | None, agent: AgentSnapshot, fields: 
     may_be_rewritten = 2 * touched >= before.base_keys
     if all(name in entries for name in before.base) and (before.overlays >= OVERLAYS or not may_be_rewritten):
         if before.overlays < OVERLAYS:
-            raise Violation("L6", f"{where}: {before.overlays} overlays are merged; that waits for {OVERLAYS}")
+            raise Violation("L6", f"{where}: {before.overlays} overlays are merged; expected at least {OVERLAYS}")
         return kept._replace(overlays=1), "merged"
     if not may_be_rewritten:
         raise Violation(
             "L6",
-            f"{where}: its {before.base_keys} entries are written anew, and {touched} were touched since the last time",
+            f"{where}: its {before.base_keys} entries are rewritten, but only {touched} were touched since the last time",
         )
     # A rewrite may reproduce all base chunks, because unchanged segments have the same content.
     return part, "rewritten"

@@ -91,7 +91,7 @@ class _Agent(NamedTuple):
 
 def _same(label: str, actual: object, expected: object) -> None:
     if actual != expected:
-        raise _Wrong(f"{label}: {actual!r:.300} in place of {expected!r:.300}")
+        raise _Wrong(f"{label}: {actual!r:.300}, expected {expected!r:.300}")
 
 
 def _quiet(_done: int, _all: int) -> None:
@@ -252,7 +252,7 @@ class _Tools:
             self._holds(reader, epoch)
             changed = self._seen[epoch].keys() ^ self._seen.get(last, {}).keys()
             changed |= self._changed(last, epoch) if last else set()
-            _same(f"changes from epoch {last} to {epoch} that are not told", sorted(changed - reader.changed), [])
+            _same(f"changes from epoch {last} to {epoch} that are not reported", sorted(changed - reader.changed), [])
             last = epoch
 
     def times(self) -> None:
@@ -298,9 +298,9 @@ class _Tools:
     def repair(self) -> None:
         """Check that verification finds the epochs affected by corruption, and that a copy with `repair` fixes them."""
         intact = self._damage()
-        _same("whole after the damage", self._whole(), intact)
+        _same("intact epochs after the damage", self._whole(), intact)
         self._copy(repair=True)
-        _same("whole after the repair", self._whole(), self.epochs)
+        _same("intact epochs after the repair", self._whole(), self.epochs)
 
     def recover(self) -> None:
         """Check that a rebuilt ledger continues from the newest intact epoch and reuses no number (P12)."""
@@ -327,7 +327,7 @@ class _Tools:
             if wanted:
                 raise
             return
-        _same("the epoch from which it goes on", Lineage(state).recovery_epoch, wanted or "a refusal")
+        _same("the recovery epoch", Lineage(state).recovery_epoch, wanted or "a refusal")
         used = {
             "incarnation": history.incarnation,
             "epoch": max(history.states),
@@ -335,7 +335,7 @@ class _Tools:
             "term": history.term,
         }
         given = numbers_of(state)._replace(incarnation=state.next_incarnation - 1)
-        _same("numbers that come again", [name for name in used if getattr(given, name) <= used[name]], [])
+        _same("reused numbers", [name for name in used if getattr(given, name) <= used[name]], [])
         if not surviving_ledgers:
             hosts = {member.id: tuple(sorted(member.agents)) for member in state.topology.members}
             _same("members", hosts, history.started[wanted].agents)

@@ -144,7 +144,7 @@ def test_overlays_are_merged_only_when_there_are_many():
 
 def test_a_field_is_written_anew_only_after_half_of_it_was_touched():
     first, _ = step(None, BASE, written=1000, touched=100)
-    with pytest.raises(Violation, match="100 entries are written anew, and 10 were touched"):
+    with pytest.raises(Violation, match="100 entries are rewritten, but only 10 were touched"):
         step(first, (("all", 1000),), written=1000, touched=110)
     assert isinstance(first, Part)
 
@@ -181,7 +181,7 @@ def test_a_chunk_that_some_epoch_names_and_that_is_gone_or_another_is_a_violatio
     refs = (ChunkRef(chunk, name, 200),)
     ledger.name(3, refs)
     ledger.demand_whole(OneObject(data))
-    with pytest.raises(Violation, match="named since epoch 3, is not whole any more") as caught:
+    with pytest.raises(Violation, match="referenced since epoch 3, is no longer intact") as caught:
         ledger.demand_whole(OneObject(data[:20] + b"\0" + data[21:]))
     assert caught.value.invariant == "I12"
     ledger.name(4, (ChunkRef("b3:" + "0" * 64, name, 7),))
