@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 PACKAGES: Final = ("coordinator", "participant", "protocol", "simulations")
-_APART: Final = ("real",)
+_APART: Final = ("processes",)
 """Folders of `simulations` on which no run depends."""
 
 
