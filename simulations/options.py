@@ -355,7 +355,6 @@ def check_run(run: Run) -> None:
     from simulations.faults.injection import KINDS
     from simulations.faults.operators.asking import ENTRY_POINTS
     from simulations.faults.points import OUTSIDE_POINTS, POINTS, RECOVERY_POINTS, SEALED_POINTS, TURN_POINTS
-    from simulations.mutants.catalog import MUTANTS
 
     options = run.options
     workloads = (*RECOVERING_WORKLOADS, "user") if run.user is not None else RECOVERING_WORKLOADS
@@ -366,7 +365,10 @@ def check_run(run: Run) -> None:
         _known("feature", feature, FEATURES)
     for addition in options.additions:
         _known("addition", addition, ADDITIONS)
-    _known("mutant", options.mutant, ("", *MUTANTS))
+    if options.mutant:
+        from simulations.mutants.catalog import MUTANTS
+
+        _known("mutant", options.mutant, tuple(MUTANTS))
     for name, (low, high) in BOUNDS.items():
         _between(name, getattr(options, name), low, high)
     for index, fault in enumerate(run.faults):

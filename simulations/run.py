@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import gc
 import traceback
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, TextIO
 
@@ -22,7 +22,6 @@ from simulations.components.edges.log_reader import read_beside_writer
 from simulations.components.edges.transports import carry_frames
 from simulations.faults.injection import Injector
 from simulations.faults.operators.forking import options_of_fork, run_fork
-from simulations.mutants.catalog import planted
 from simulations.oracles.liveness import (
     commits_at_work,
     demand_all_members,
@@ -108,7 +107,7 @@ def _run(spec: Run, trace: Trace, recorder: Recorder | None, make_workload: Make
     cluster: SimulatedCluster | None = None
     injector: Injector | None = None
     try:
-        with planted(spec.options.mutant):
+        with _with_mutant(spec.options.mutant):
             cluster = SimulatedCluster(spec.options, trace, make_workload)
             with cluster.surroundings():
                 if recorder is not None:
@@ -142,6 +141,15 @@ def _run(spec: Run, trace: Trace, recorder: Recorder | None, make_workload: Make
     if cluster is not None:
         cluster.workload.close()  # last, because tasks that are cancelled here are no part of the run
     return outcome
+
+
+def _with_mutant(name: str) -> AbstractContextManager[None]:
+    if not name:
+        return nullcontext()
+    # Imported on demand: mutants reach into private code all over Cleancut, and users' tests must not depend on them.
+    from simulations.mutants.catalog import planted
+
+    return planted(name)
 
 
 def _run_fork(spec: Run, forked: Forked, original: SimulatedCluster, trace: Trace, make_workload: MakeWorkload) -> None:

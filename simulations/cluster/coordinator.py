@@ -42,7 +42,6 @@ from simulations.cluster.sockets import ServerSocket
 from simulations.cluster.stores import ProcessStore
 from simulations.cluster.threads import SimulatedThreads
 from simulations.faults.operators.asking import pass_entry_points
-from simulations.mutants.catalog import on
 from simulations.oracles.refusals import Refusals, Request
 from simulations.oracles.reports import HeardReports
 from simulations.oracles.stored.heads import HeadsRead
@@ -246,7 +245,7 @@ class CoordinatorLife(Process):
                 takeover_after_ns=options.takeover_ns,
                 max_rollbacks=0,
                 keep_history_ns=options.history << 61,
-                fallback="refuse" if options.refuse and not on("policy-ignored") else "newest-good",
+                fallback="refuse" if options.refuse and options.mutant != "policy-ignored" else "newest-good",
             ),
             lease_ns=0 if options.one_url else options.lease_ns,
             fences=cluster.fences,

@@ -60,13 +60,6 @@ from simulations.world.patcher import Patcher
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
-_active = ""
-
-
-def on(name: str) -> bool:
-    """Whether this mutant is switched on."""
-    return _active == name
-
 
 @dataclass(frozen=True, kw_only=True)
 class Mutant:
@@ -112,7 +105,6 @@ def planted(name: str) -> Iterator[None]:
     Raises:
         KeyError: There is no such mutant.
     """
-    global _active  # noqa: PLW0603 - one run at a time in a process; reset below
     patcher = Patcher()
     try:
         if name:
@@ -120,10 +112,8 @@ def planted(name: str) -> Iterator[None]:
             if mutant.blind:
                 _blind(patcher)
             mutant.patch(patcher)
-        _active = name
         yield
     finally:
-        _active = ""
         patcher.undo()
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from coordinator.cli.root import run as cleancut
 from simulations.mutants import search as searching
-from simulations.mutants.catalog import MUTANTS, on, planted
+from simulations.mutants.catalog import MUTANTS, planted
 from simulations.mutants.search import MEANT_FOR, Caught, read_table, search
 from simulations.run import Outcome
 from simulations.world.patcher import Patcher
@@ -49,9 +49,7 @@ def test_a_patch_is_undone_when_the_run_is_over():
     before = SendingEnd.put
     with planted("late-marker"):
         assert SendingEnd.put is not before
-        assert on("late-marker")
     assert SendingEnd.put is before
-    assert not on("late-marker")
 
 
 def test_a_patcher_puts_back_what_it_replaced_twice():
@@ -70,7 +68,7 @@ def test_a_patcher_puts_back_what_it_replaced_twice():
 def test_a_planted_bug_takes_the_calls_of_what_it_replaces(name):
     """Else it is caught by its own TypeError, and says nothing of the oracles."""
     with planted(name):
-        assert on(name)
+        pass  # The patcher raises TypeError if a replacement's signature is incompatible.
 
 
 def test_a_planted_bug_that_does_not_take_the_calls_is_named():

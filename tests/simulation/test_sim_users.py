@@ -503,3 +503,21 @@ def test_async_generators_are_closed_and_the_loop_is_nobodys_to_run(loop_world):
 
     loop_world.run(work()).result()
     assert closed == [True]
+
+
+def test_simulate_imports_no_mutants_even_to_shrink_and_report_a_failure(tmp_path):
+    code = """
+import sys
+from simulations import simulate
+from tests.simulation.async_agents import accounts
+try:
+    simulate(accounts, invariant=lambda cut: False, seeds=[1], faults=[])
+except AssertionError:
+    print([name for name in sys.modules if name.startswith("simulations.mutants")])
+"""
+    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
+    del environment["PYTEST_CURRENT_TEST"]
+    result = subprocess.run(
+        [sys.executable, "-c", code], cwd=tmp_path, env=environment, capture_output=True, text=True, check=False
+    )
+    assert result.stdout.splitlines()[-1:] == ["[]"], result.stderr
