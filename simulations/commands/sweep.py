@@ -80,9 +80,8 @@ class SeedRange(click.ParamType[range]):
             ALL,
         ]
     ),
-    help="Run only worlds with this workload. No seed has it otherwise. "
-    "With `all`, half of the seeds have one of those that are not mixed, waiters, undo or left-out, "
-    "and most others a world with recovery.",
+    help="Run only this workload, which a default sweep never picks. "
+    "With `all`, half of the seeds run one of these, and most others a default workload with recovery.",
 )
 @click.option("--runtimes", is_flag=True, expose_value=False, help="Has no effect: the real drivers always run.")
 @click.option("--probes/--no-probes", default=False, help="Fail, with 1, if a rare state was not reached.")

@@ -42,8 +42,6 @@ FAILURES_KEPT: Final = 20
 _DIGESTS: Final = 1 << 128
 LOST: Final = "ProcessLost"
 """Reported as the invariant when the process that ran a seed died."""
-AMONG_ALL: Final = ("same-way", "long-turns", "cancels", "fleet", "rules", "rota", "routine")
-"""The workloads that `--workload all` runs beside the worlds that seeds draw by themselves."""
 WITHOUT_RECOVERY_ONE_OF: Final = 6
 """With `--workload all`, one in this many default runs without recovery is kept."""
 _DRAWS: Final[dict[str, Callable[[int], Run]]] = {
@@ -181,7 +179,7 @@ def workload_among_all(seed: int) -> str:
     random = stream(seed, "all workloads")
     if draw_run(seed).options.recovery or random.chance(1, WITHOUT_RECOVERY_ONE_OF):
         return ""
-    return random.pick(AMONG_ALL)
+    return random.pick(ASKED_FOR)
 
 
 def run_among_all(seed: int, mutant: str = "") -> Outcome:

@@ -3,19 +3,22 @@
 import json
 import os
 import signal
+import subprocess
 import sys
 from collections import Counter
 from itertools import permutations
+from pathlib import Path
 
 import pytest
 
 from coordinator.cli.exits import Failure
 from coordinator.cli.root import run as cleancut
-from simulations.options import decode_run
+from simulations.options import ASKED_FOR, decode_run
 from simulations.run import Outcome
 from simulations.sweeps import pool, progress
 from simulations.sweeps.pool import run_here
-from simulations.sweeps.seeds import AMONG_ALL, LOST, Totals, drawn, run_seed, workload_among_all
+from simulations.sweeps.seeds import LOST, Totals, drawn, run_seed, workload_among_all
+from simulations.workloads import catalog
 
 pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 
@@ -191,11 +194,24 @@ def test_the_worst_finding_is_the_exit_code(sweep, kinds, code):
 def test_among_all_workloads_half_of_the_seeds_have_those_that_no_seed_draws_and_few_have_no_recovery():
     seeds = range(600)
     chosen = Counter(workload_among_all(seed) for seed in seeds)
-    assert chosen.keys() == {"", *AMONG_ALL}
+    assert chosen.keys() == {"", *ASKED_FOR}
     assert 0.42 < 1 - chosen[""] / len(seeds) < 0.55
     worlds = [drawn(seed, workload=workload_among_all(seed)).options for seed in seeds]
     assert 0.05 < sum(not each.recovery for each in worlds) / len(seeds) < 0.13
     assert sum(each.turns for each in worlds) / len(seeds) > 0.28
+
+
+def test_a_sweep_of_all_workloads_reaches_every_registered_one():
+    reached = {drawn(seed, workload=workload_among_all(seed)).options.workload for seed in range(600)}
+    assert reached == catalog._KINDS.keys()
+
+
+@pytest.mark.parametrize("target", ["sweep", "new-seeds"])
+def test_make_targets_sweep_all_workloads(target):
+    commands = subprocess.check_output(
+        ["make", "--dry-run", target, "STAMP="], cwd=Path(__file__).parents[2], text=True
+    )
+    assert "simulate sweep --workload all " in commands
 
 
 def test_a_failure_among_all_workloads_is_printed_and_saved_with_its_own_workload(sweep, tmp_path):
