@@ -15,7 +15,7 @@ from tests.prerequisites import program
 
 NAMES = ["a.log", "ab1", "#c", "!d", "e ", "x\ny", "A"]
 PATTERNS = r"""
-* */ ** **/ /* /*/ a a/ /a b/ a/b a/b/ a/* a/** a/**/ **/b **/b/** a/**/a.log */a.log *.log a*b* *a*g \
+* */ ** **/ /* /*/ a a/ /a b/ a/b a/b/ a/* a/** a/**/ **/b **/b/** a/**/a.log */a.log *.log a*b* *a*g
 ? ??1 [ab] [!a]* *[[:digit:]]
 [a-c]*1 \#c #c \!d x?y x* [ a[ \ / ./a a//b **1 a*/*b*/*o* .gitignore
 """.split()  # noqa: SIM905
