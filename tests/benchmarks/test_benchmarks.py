@@ -54,7 +54,7 @@ async def test_each_benchmark_runs_tiny_and_gives_rows_with_their_samples(name, 
 
 @pytest.mark.thorough(but=["call-http"])
 @pytest.mark.parametrize("name", NAMES)
-def test_each_benchmark_says_what_it_measures_against_what_and_what_is_the_bound(name):
+def test_each_benchmark_states_its_metric_baseline_and_bound(name):
     text = module_of(name).__doc__
     assert "Reference" in text
     assert "Bound:" in text
@@ -77,7 +77,7 @@ def test_the_command_writes_a_document_with_machine_versions_and_samples(tmp_pat
         assert row["met"] in {True, False}
 
 
-def test_the_command_names_the_benchmarks_that_there_are_when_one_is_unknown():
+def test_an_unknown_benchmark_name_lists_the_valid_ones():
     result = CliRunner().invoke(bench, ["no-such"])
     assert result.exit_code == 2
     assert "no-such" in result.output
@@ -92,7 +92,7 @@ def test_a_retired_name_still_works_and_says_what_to_run_instead():
     assert {*RETIRED.values(), *(name for group in GROUPS.values() for name in group)} <= set(NAMES)
 
 
-async def test_systems_take_turns_and_each_cycle_begins_with_another_one():
+async def test_systems_alternate_and_the_first_one_rotates_each_cycle():
     ran = []
 
     async def measure(name):
@@ -116,7 +116,7 @@ def test_a_benchmark_that_fails_is_named_and_the_command_ends_with_1(monkeypatch
     assert "broken" in result.output
 
 
-def test_a_row_tells_the_median_the_spread_and_whether_the_bar_is_met():
+def test_a_row_reports_median_spread_and_whether_the_target_is_met():
     row = row_of("b", "c", "m", [(1.0, 2.0), (3.0, 2.0), (2.0, 2.0)], bar=0.9)
     assert (row.low, row.ratio, row.high) == (0.5, 1.0, 1.5)
     assert row.met is False
@@ -131,7 +131,7 @@ def test_a_row_without_samples_or_with_an_empty_reference_is_refused():
         row_of("b", "c", "m", [(1.0, 0.0)])
 
 
-def test_rows_survive_their_way_through_json():
+def test_rows_round_trip_through_json():
     import msgspec
 
     row = row_of("b", "c", "m", [(1.0, 2.0)], bar=1.0, unit="s", notes="n")

@@ -130,7 +130,7 @@ def test_a_figure_with_both_a_bar_and_a_peer_is_shown_once():
         ({"bar": 1.999}, "at most 1.999: missed by 0.05 %"),
     ],
 )
-def test_a_missed_bar_is_said_with_by_how_much(rule, said):
+def test_a_missed_target_is_reported_with_its_margin(rule, said):
     assert table.bar_of(row_of("b", "c", "m", [(1, 1), (2, 1), (3, 1)], **rule)) == said
 
 
@@ -162,7 +162,7 @@ def test_no_setting_of_the_user_reaches_what_is_measured(monkeypatch):
         ("idle-epoch --write", "no marked table"),
     ],
 )
-def test_a_run_that_cannot_give_what_is_asked_does_not_begin(words, problem):
+def test_a_run_that_cannot_satisfy_its_options_does_not_start(words, problem):
     python_with("dbos")
     result = CliRunner().invoke(bench, words.split())
     assert result.exit_code

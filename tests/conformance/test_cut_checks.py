@@ -164,7 +164,7 @@ def document(case: dict[str, Any], name: str) -> LocalSnapshot:
     )
 
 
-def test_inconsistent_cases_that_add_up_are_refused_all_the_same() -> None:
+def test_inconsistent_cases_that_add_up_are_refused_anyway() -> None:
     sums_right = [case for case in CASES if case["total_matches"] and case["verdict"] == "inconsistent"]
     assert "one-missing-one-twice-as-much" in {case["name"] for case in sums_right}
     test = test_documents_with_the_same_facts_get_the_same_verdict

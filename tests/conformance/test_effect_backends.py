@@ -98,7 +98,7 @@ async def test_a_claim_that_is_repeated_because_its_answer_was_lost_is_the_same_
     assert await effects.claim(entry(), FENCE) == await effects.claim(entry(), FENCE)
 
 
-async def test_a_result_is_recorded_once_and_found_by_whoever_comes_later(effects: EffectBackend):
+async def test_a_result_is_recorded_once_and_visible_to_later_processes(effects: EffectBackend):
     token = entry().token
     await effects.claim(entry(), FENCE)
     ended = await effects.end(token, FENCE, b"one", State.DONE, result=b"\x00receipt")
@@ -121,7 +121,7 @@ async def test_only_the_holder_of_a_claim_ends_it(effects: EffectBackend):
     assert found.state is State.CLAIMED
 
 
-async def test_another_life_goes_on_with_a_claim_and_its_former_holder_cannot_end_it(effects: EffectBackend):
+async def test_a_new_process_takes_over_a_claim_and_fences_the_former_holder(effects: EffectBackend):
     token = entry().token
     await effects.claim(entry(), FENCE)
     taken = await effects.take(token, LATER, b"two", before=b"one")
@@ -137,9 +137,7 @@ async def test_another_life_goes_on_with_a_claim_and_its_former_holder_cannot_en
 
 
 @pytest.mark.parametrize("newer", [LATER, NEWER])
-async def test_whoever_is_older_than_the_newest_that_was_seen_changes_nothing(
-    effects: EffectBackend, newer: FencingToken
-):
+async def test_a_stale_writer_changes_nothing(effects: EffectBackend, newer: FencingToken):
     """I22: by incarnation, whoever it is; by session, of one participant."""
     token = entry().token
     await effects.claim(entry(), FENCE)
@@ -167,7 +165,7 @@ async def test_sessions_of_other_participants_are_no_reason_to_refuse(effects: E
     assert isinstance(await effects.claim(entry(), FENCE), Claimed)
 
 
-async def test_what_certainly_did_not_happen_may_be_claimed_anew(effects: EffectBackend):
+async def test_a_step_that_did_not_happen_can_be_claimed_again(effects: EffectBackend):
     token = entry().token
     await effects.claim(entry(), FENCE)
     await effects.end(token, FENCE, b"one", State.RELEASED)
@@ -177,7 +175,7 @@ async def test_what_certainly_did_not_happen_may_be_claimed_anew(effects: Effect
 
 
 @pytest.mark.parametrize("state", [State.DONE, State.RELEASED])
-async def test_an_operator_settles_what_has_no_end_once(effects: EffectBackend, state: State):
+async def test_an_operator_settles_an_unfinished_step_once(effects: EffectBackend, state: State):
     token = entry().token
     await effects.claim(entry(), FENCE)
     settled = await effects.settle(token, LATER, state, result=b"r")
@@ -216,7 +214,7 @@ async def test_another_intent_is_accepted_for_a_result_only(effects: EffectBacke
     assert (accepted.entry.accepted, accepted.entry.reason) == (b"intent", "declined \N{EURO SIGN}")
 
 
-async def test_what_does_not_exist_cannot_be_ended(effects: EffectBackend):
+async def test_an_unknown_step_cannot_be_finished(effects: EffectBackend):
     for attempt in (
         effects.end("f" * 32, FENCE, b"", State.DONE),
         effects.settle("f" * 32, FENCE, State.DONE),
@@ -227,7 +225,7 @@ async def test_what_does_not_exist_cannot_be_ended(effects: EffectBackend):
             await attempt
 
 
-async def test_a_question_is_answered_by_whoever_comes_first(effects: EffectBackend):
+async def test_the_first_answer_to_a_question_wins(effects: EffectBackend):
     question = entry(kind=Kind.QUESTION)
     await effects.claim(question, FENCE)
     assert isinstance(await effects.end(question.token, LATER, b"", State.DONE, result=b"yes"), Claimed)
@@ -290,9 +288,7 @@ async def test_a_thousand_entries_are_pruned_at_once(effects: EffectBackend):
     assert await effects.entries(states=tuple(State)) == []
 
 
-async def test_everything_is_there_for_the_next_process_and_older_ones_are_refused(
-    effects: EffectBackend, reopen: Reopen
-):
+async def test_entries_survive_a_restart_and_older_processes_are_fenced(effects: EffectBackend, reopen: Reopen):
     await effects.claim(entry(0), FENCE)
     await effects.claim(entry(1), FENCE)
     await effects.end(entry(1).token, FENCE, b"one", State.DONE, result=b"r")
@@ -312,9 +308,7 @@ async def test_everything_is_there_for_the_next_process_and_older_ones_are_refus
     assert found.entry.state is State.CLAIMED
 
 
-async def test_who_holds_a_claim_learns_that_it_has_a_successor_when_it_confirms_it(
-    effects: EffectBackend, reopen: Reopen
-):
+async def test_confirming_a_claim_reveals_a_successor(effects: EffectBackend, reopen: Reopen):
     """It was frozen since, and its successor may be about to make the same call; nothing of the ledger need change for
     that.
     """
@@ -327,7 +321,7 @@ async def test_who_holds_a_claim_learns_that_it_has_a_successor_when_it_confirms
         await effects.take(claim.token, FENCE, b"one", before=b"one")
 
 
-async def test_one_process_may_go_on_as_a_later_life(effects: EffectBackend):
+async def test_one_process_may_continue_as_a_later_process(effects: EffectBackend):
     """After a rollback the same process has another incarnation."""
     await effects.claim(entry(0), FENCE)
     newer = FencingToken("p1", 2, 3)
@@ -336,7 +330,7 @@ async def test_one_process_may_go_on_as_a_later_life(effects: EffectBackend):
     assert isinstance(await effects.claim(entry(1, fence=newer), newer), Claimed)
 
 
-async def test_places_are_kept_through_all_that_follows(reopen: Reopen):
+async def test_step_positions_survive_later_updates(reopen: Reopen):
     effects = await reopen()
     await effects.open(FENCE)
     first = entry()

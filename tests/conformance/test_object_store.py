@@ -16,7 +16,7 @@ def store(request, tmp_path):
 
 
 @pytest.mark.parametrize("promise", CHECKS)
-def test_it_keeps_the_promise(store, promise):
+def test_the_store_meets_its_contract(store, promise):
     assert isinstance(store, ObjectStore)
     CHECKS[promise](store)
 

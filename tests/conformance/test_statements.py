@@ -363,7 +363,7 @@ async def test_each_statement_of_the_product_does_what_the_product_relies_on(rig
     assert not [text for text in known if not any(text in sent for sent in rig.statements)]
 
 
-def test_a_statement_that_the_rows_in_memory_do_not_know_is_named():
+def test_a_statement_that_the_rows_in_memory_do_not_know_is_reported():
     for unknown in ("SELECT 1", f"{database._COMMIT}, change0 AS (DELETE FROM x) SELECT commits, place FROM allowed"):
         with pytest.raises(tables.UnknownStatement):
             tables.Tables().execute(unknown, {})

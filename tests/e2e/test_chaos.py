@@ -20,7 +20,7 @@ pytestmark = pytest.mark.timeout(SECONDS + 300)
 
 
 @pytest.mark.thorough
-def test_whatever_is_killed_or_frozen_nothing_is_lost_and_nothing_happens_twice(tmp_path):
+def test_kills_and_freezes_lose_and_duplicate_nothing(tmp_path):
     faulthandler.cancel_dump_traceback_later()  # It would show where we wait after two minutes, which is no news.
     done = subprocess.run(
         [
@@ -55,7 +55,7 @@ def test_whatever_is_killed_or_frozen_nothing_is_lost_and_nothing_happens_twice(
 
 
 @pytest.mark.thorough
-def test_whatever_the_network_between_hosts_does_nothing_happens_twice_and_the_views_say_it(tmp_path):
+def test_network_faults_duplicate_nothing_and_show_in_the_status_views(tmp_path):
     need_namespaces()
     done = subprocess.run(
         [
@@ -89,7 +89,7 @@ def test_whatever_the_network_between_hosts_does_nothing_happens_twice_and_the_v
 
 
 @pytest.mark.thorough
-def test_workers_of_one_database_outlast_a_failover_in_which_one_of_them_vanishes(tmp_path):
+def test_workers_of_one_database_survive_a_failover_in_which_one_of_them_vanishes(tmp_path):
     need_namespaces()
     program("initdb")
     seed = next(n for n in range(999) if next(fleet_faults(n, 2, get_args(OneUrlKind))).kind == "vanish-and-failover")

@@ -256,7 +256,7 @@ def test_a_killed_web_worker_costs_the_turn_nothing(site, open_tab):
     assert len(site.model.calls) == 1
 
 
-def test_an_answer_and_an_approval_go_on_after_a_kill_of_the_agents(site, open_tab):
+def test_an_answer_and_an_approval_continue_after_a_kill_of_the_agents(site, open_tab):
     asked, tab = open_tab(), open_tab()
     asked.say("mail 3")
     token = asked.question()
@@ -279,7 +279,7 @@ def test_an_answer_and_an_approval_go_on_after_a_kill_of_the_agents(site, open_t
 
 
 @pytest.mark.thorough
-def test_without_a_model_the_stand_in_answers_a_message_that_came_while_the_agents_were_away(site, open_tab):
+def test_the_fake_model_answers_a_message_sent_while_the_agents_were_down(site, open_tab):
     site.agents.terminate()
     assert site.agents.wait() == 0
     tab = open_tab()

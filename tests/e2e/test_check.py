@@ -161,7 +161,7 @@ def test_an_exported_epoch_lacks_the_ledger_and_says_so(shop):
     shop.check({"no-accounts": (0, "warning: account/a")}, "latest", "--dir", shop.folder, "--allow-unclaimed")
 
 
-def test_code_that_wants_the_network_does_not_get_it_and_is_not_said_to_fit(shop):
+def test_code_that_needs_the_network_is_blocked_and_not_reported_compatible(shop):
     shop.start("ends")
     with socket.create_server(("127.0.0.1", 0)) as server:
         server.setblocking(False)
@@ -179,7 +179,7 @@ def cluster_of(shop: Shop, *options: str) -> CliCluster:
 
 
 @pytest.mark.thorough
-def test_a_cluster_is_tried_with_its_newest_epoch_and_a_log_that_waits_is_said(shop):
+def test_a_cluster_is_tried_with_its_newest_epoch_and_a_log_that_waits_is_reported(shop):
     with closing(cluster_of(shop)) as cluster:
         shop.start("runs")
         shop.cleancut("epoch", "trigger")

@@ -49,7 +49,7 @@ class Mended(Strict, kind="strict"):
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("durability", ["epoch", "turn"])
-async def test_what_was_acknowledged_outlasts_a_crash_and_mended_code_starts_an_agent(tmp_path, durability):
+async def test_acknowledged_work_survives_a_crash_and_fixed_code_starts_an_agent(tmp_path, durability):
     async with shop(tmp_path, recovery="auto", durability=durability) as world:
         one = await world.join("p1", Till("a"), Strict("a"), durability=durability)
         await one.ingest("strict/a", Pay(8))
@@ -67,7 +67,7 @@ async def test_what_was_acknowledged_outlasts_a_crash_and_mended_code_starts_an_
         assert (till.paid, one.dead_letters, one.stopped) == (2, (), {})
 
 
-async def test_an_operator_finds_what_has_failed_and_gets_it_going(tmp_path):
+async def test_an_operator_finds_and_retries_failed_work(tmp_path):
     async with shop(tmp_path, 3) as world:
         till, strict = Till("a"), Strict("a")
         one, two = await world.join("p1", till, strict), await world.join("p2", Till("b"))

@@ -89,7 +89,7 @@ async def test_several_tokens_are_settled_together_unless_one_is_unknown(tmp_pat
 
 
 @pytest.mark.thorough
-async def test_an_operator_finds_what_waits_decides_it_and_is_told_when_somebody_was_faster(tmp_path: Path) -> None:
+async def test_an_operator_settles_a_waiting_step_and_a_second_decision_is_refused(tmp_path: Path) -> None:
     async with shop(tmp_path) as world:
         buyer = Buyer("a")
         one = await world.join("p1", buyer)
@@ -208,7 +208,7 @@ async def test_what_an_agent_did_is_read_over_the_api_and_from_the_disk_of_one_t
 
 
 @pytest.mark.thorough
-async def test_without_a_quorum_nobody_says_that_nothing_is_in_doubt(tmp_path: Path) -> None:
+async def test_without_a_quorum_no_empty_in_doubt_list_is_reported(tmp_path: Path) -> None:
     async with shop(tmp_path, 3) as world:
         leader = await world.made.leader()
         assert (await cleancut(world, "effects", "list")).code == 0

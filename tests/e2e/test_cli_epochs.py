@@ -68,7 +68,7 @@ def test_epochs_of_a_running_cluster_from_trigger_to_offline_proof(cluster: CliC
     assert cluster.document("epoch", "verify", number, "--offline")["manifest"] == report["manifest"]
 
 
-def test_damage_is_exit_4_online_and_offline(cluster: CliCluster) -> None:
+def test_damage_exits_with_4_online_and_offline(cluster: CliCluster) -> None:
     number = str(cluster.document("epoch", "trigger")["epoch"])
     [pack, *_] = sorted((cluster.folder / "store").rglob("packs/*/*"))
     data = bytearray(pack.read_bytes())

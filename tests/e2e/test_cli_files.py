@@ -81,7 +81,7 @@ def test_a_copy_is_exact_and_overwrites_nothing(cleancut, tmp_path):
     assert read(tmp_path / "new") == {"name": b"a person's\n"}
 
 
-def test_what_was_replaced_can_be_had_again(cleancut):
+def test_replaced_files_can_be_retrieved(cleancut):
     [line] = [each for each in cleancut("files list coder/ann --trees").splitlines() if "replaced" in each]
     assert cleancut(f"files show coder/ann draft --tree {line[3:15]}") == "given up"
 
@@ -127,7 +127,7 @@ def test_both_commands_show_the_lines(cleancut):
         ("diff coder/ann", 2, "--since EPOCH"),
     ],
 )
-def test_a_mistake_is_named(cleancut, words, code, says):
+def test_a_mistake_is_reported(cleancut, words, code, says):
     assert says in cleancut(f"files {words}", code)
 
 

@@ -36,7 +36,7 @@ async def test_a_signal_makes_a_participant_leave_however_its_program_is_written
 
 
 @pytest.mark.thorough
-async def test_pid_1_leaves_in_order_and_a_second_signal_ends_it_though_its_loop_is_blocked(tmp_path):
+async def test_pid_1_leaves_gracefully_and_a_second_signal_ends_it_though_its_loop_is_blocked(tmp_path):
     unshare = [program("unshare"), "--map-root-user", "--pid", "--fork", "--kill-child"]
     if (await asyncio.to_thread(subprocess.run, [*unshare, "true"], capture_output=True)).returncode:
         pytest.skip("this machine gives no namespaces to its users")
@@ -83,7 +83,9 @@ async def test_a_forked_child_has_only_the_programs_own_sockets_and_its_signal_i
 
 @pytest.mark.thorough(but=["turn"])
 @pytest.mark.parametrize("durability", ["epoch", "turn"])
-async def test_input_of_a_killed_participant_without_agents_is_handled_once_and_nobody_goes_back(tmp_path, durability):
+async def test_input_of_a_killed_participant_without_agents_is_handled_once_and_nothing_rolls_back(
+    tmp_path, durability
+):
     async with services(tmp_path, durability) as running:
         host = await running.start("a")
         accepted = []
@@ -133,7 +135,7 @@ async def test_participants_that_come_and_go_in_one_process_leave_nothing_open_a
 
 
 @pytest.mark.thorough
-async def test_a_participant_that_was_replaced_at_an_operators_word_is_taken_off_the_lists(tmp_path):
+async def test_a_participant_replaced_by_an_operator_is_no_longer_listed(tmp_path):
     async with services(tmp_path, takeover_after_ms=0) as running:
         made = running.made
 

@@ -92,7 +92,7 @@ async def _nothing_open(cluster):
 
 
 @pytest.mark.thorough
-async def test_leader_that_sleeps_longer_than_all_leases_costs_nobody_its_session(tmp_path):
+async def test_leader_that_pauses_longer_than_all_leases_costs_nobody_its_session(tmp_path):
     """Participants go over to the next leader within their leases; the sleeper wakes up with old clocks and fences
     nobody.
     """

@@ -22,7 +22,7 @@ def damage(word):
 
 @pytest.mark.thorough(but=["turn"])
 @pytest.mark.parametrize("durability", ["turn", "epoch"])
-def test_a_restart_goes_back_behind_the_damage_in_one_step(start, cleancut, durability):  # noqa: F811
+def test_a_restart_rolls_back_past_the_damage_in_one_step(start, cleancut, durability):  # noqa: F811
     program = start(durability, program=PROGRAM)
     program.order("hi a z")
     cleancut("epoch trigger")

@@ -44,7 +44,7 @@ def processes_naming(text: str) -> list[int]:
 
 
 @pytest.mark.thorough
-def test_two_demos_side_by_side_commit_epochs_survive_every_kill_and_conserve_money(tmp_path):
+def test_two_demos_in_parallel_commit_epochs_survive_every_kill_and_conserve_money(tmp_path):
     """Both run at once, so that neither may depend on fixed ports or folders."""
     other = subprocess.Popen(
         demo_command("--seconds", "6", "--dir", str(tmp_path / "other"), "--coordinators", "1", "--json"),
@@ -198,7 +198,7 @@ def test_a_wrong_script_is_refused_with_file_and_line_before_anything_starts(tmp
     assert "Traceback" not in done.stderr
 
 
-def test_topology_without_events_is_wrong_usage(tmp_path):
+def test_topology_without_events_is_a_usage_error(tmp_path):
     done = subprocess.run(demo_command("--topology", "x.top"), capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode == 2
     assert "--events" in done.stderr

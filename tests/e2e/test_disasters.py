@@ -55,7 +55,7 @@ def crash(*processes):
 
 
 @pytest.mark.thorough
-def test_a_program_whose_ledger_is_old_or_lost_refuses_and_then_goes_on_with_all_that_it_had(start, cleancut):
+def test_a_program_whose_ledger_is_old_or_lost_refuses_and_then_continues_with_all_that_it_had(start, cleancut):
     program = start("shop")
     program.order("a")
     cleancut("epoch trigger")

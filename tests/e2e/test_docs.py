@@ -76,7 +76,7 @@ def test_the_commands_of_a_page_do_what_it_shows(page, tmp_path, monkeypatch, re
 
 
 @pytest.mark.parametrize("page", pages(), ids=named)
-def test_no_block_is_passed_over(page):
+def test_no_block_is_skipped(page):
     """Each names its language: one that does not is not run, and nobody would notice."""
     fences = re.findall("^```", page.read_text(), re.MULTILINE)
     assert 2 * len(blocks(page)) == len(fences)
@@ -96,7 +96,7 @@ def check_options(text: str, monkeypatch: pytest.MonkeyPatch) -> None:
         assert {word for word in words[1:] if "=" not in word} <= set(targets), text
 
 
-def test_an_option_that_is_not_there_is_found(monkeypatch):
+def test_an_option_that_does_not_exist_is_found(monkeypatch):
     check_options("cleancut epoch list --limit 3", monkeypatch)
     check_options('cleancut epoch list --at "2h ago"', monkeypatch)
     find = partial(check_options, monkeypatch=monkeypatch)
@@ -108,7 +108,7 @@ def test_an_option_that_is_not_there_is_found(monkeypatch):
         find("make tests")
 
 
-def test_an_output_is_compared_by_its_shape():
+def test_output_is_compared_by_shape():
     table = ["TOKEN     TOOK  OF", "6602d425  12 ms  a"]
     assert same_shape(table, ["TOKEN        TOOK   OF", "ffffffff00  1.2 s  a"]) == {
         "6602d425": "ffffffff00",

@@ -115,7 +115,7 @@ def test_compose_gives_nobody_the_key_of_the_authority_or_the_password_of_the_su
     assert "POSTGRES_PASSWORD" not in str(services["worker-0"])
 
 
-def test_the_library_goes_on_after_a_kill_in_a_model_call(tmp_path):
+def test_the_library_continues_after_a_kill_in_a_model_call(tmp_path):
     """With small functions in place of the models, which need torch."""
     shutil.copy(ROOT / "examples/library/library.py", tmp_path)
     (tmp_path / "models.py").write_text(SMALL_MODELS)

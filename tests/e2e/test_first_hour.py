@@ -59,7 +59,7 @@ async def follow(said, cleancut):
     return "".join([await cleancut(each, place=()) for each in commands])
 
 
-async def test_all_that_waits_leads_to_its_task_and_each_printed_command_runs(cleancut, caplog):
+async def test_each_waiting_item_links_to_its_task_and_each_printed_command_runs(cleancut, caplog):
     async def look():
         for name in ("questions", "effects", "dead-letters"):
             (row,) = (await cleancut(f"{name} list --json"))[name.replace("-", "_")]

@@ -65,7 +65,7 @@ def sums(cluster: RealCluster, number: int, accounts: int) -> tuple[int, int, in
     return found.total, found.expected, found.orders_made - found.orders_found
 
 
-async def test_a_fork_goes_on_by_itself_while_the_original_goes_on(tmp_path: Path) -> None:
+async def test_a_fork_continues_by_itself_while_the_original_continues(tmp_path: Path) -> None:
     (tmp_path / "original").mkdir()
     (tmp_path / "fork").mkdir()
     async with real_cluster(tmp_path / "original", policy=POLICY) as original:
@@ -118,7 +118,7 @@ async def test_a_fork_goes_on_by_itself_while_the_original_goes_on(tmp_path: Pat
 
 
 @pytest.mark.thorough
-async def test_whoever_mixes_up_fork_and_original_is_refused(tmp_path: Path) -> None:
+async def test_confusing_a_fork_with_its_original_is_refused(tmp_path: Path) -> None:
     (tmp_path / "original").mkdir()
     (tmp_path / "fork").mkdir()
     async with real_cluster(tmp_path / "original", participants=2, policy=POLICY) as original:

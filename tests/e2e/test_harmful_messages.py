@@ -54,7 +54,7 @@ def until_it_lives(tmp_path, *arguments, deaths_max):
         ("child", "turn"),
     ],
 )
-def test_a_message_that_kills_the_process_is_put_aside_and_can_be_retried(tmp_path, way, durability):
+def test_a_message_that_kills_the_process_is_set_aside_and_can_be_retried(tmp_path, way, durability):
     # A turn that never ends runs beside it, which costs more deaths. "plain" calls os._exit, which looks like a kill.
     deaths, (first, retried) = until_it_lives(
         tmp_path, "killer", way, durability, deaths_max=10 if way == "plain" else 6

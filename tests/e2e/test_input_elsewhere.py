@@ -21,7 +21,7 @@ NOTES = ["one", "two", "three"]
 
 
 @pytest.mark.thorough
-async def test_who_comes_back_after_others_took_its_agents_replays_what_it_had_acknowledged(tmp_path):
+async def test_a_host_that_returns_after_a_takeover_replays_its_acknowledged_input(tmp_path):
     """Also behind an epoch that they have committed without it. Who has the agent now knows the tokens then."""
     async with notes_acknowledged_and_taken_over(tmp_path) as cluster:
         assert await noted(cluster) == []
@@ -36,7 +36,7 @@ async def test_who_comes_back_after_others_took_its_agents_replays_what_it_had_a
         await cluster.judge()
 
 
-async def test_what_is_given_again_at_the_new_host_before_the_first_one_is_back_happens_once(tmp_path):
+async def test_input_resent_to_the_new_host_is_handled_once(tmp_path):
     """It is in both logs then. All go back to before both, and it comes from both again."""
     async with notes_acknowledged_and_taken_over(tmp_path) as cluster:
         again = await give(cluster, "two")

@@ -73,7 +73,7 @@ async def test_leader_killed_before_the_trigger_is_logged_leaves_no_trace_of_it(
 
 
 @pytest.mark.thorough
-async def test_leader_killed_when_an_abort_is_logged_and_told_to_nobody(cluster):
+async def test_recovery_survives_a_leader_kill_between_logging_and_announcing_an_abort(cluster):
     """The next leader tells it; participants hold on to nothing, and the reason is the one that was logged."""
     victim = await cluster.leader()
     frozen = cluster.participants["bank-2"]

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.timeout(240)
 
 
 @pytest.mark.thorough
-async def test_leader_that_sleeps_after_all_reports_wakes_up_deposed(tmp_path):
+async def test_leader_that_pauses_after_all_reports_wakes_up_deposed(tmp_path):
     """SIGSTOP with all reports in, and again with the seal logged: the next leader commits that epoch and one more,
     then SIGCONT.
 

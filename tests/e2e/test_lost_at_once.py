@@ -22,7 +22,7 @@ async def cause_of(cluster, name):
     return next((each["cause"] for each in participants if each["id"] == name and each["state"] == "lost"), "")
 
 
-async def test_killed_participants_are_lost_by_what_their_addresses_say(tmp_path):
+async def test_killed_participants_are_detected_by_probing_their_addresses(tmp_path):
     async with real_cluster(tmp_path, policy=AUTO) as cluster:
         await cluster.commit_one()
         for name in ("bank-2", "bank-3"):

@@ -71,7 +71,7 @@ def epoch(cleancut):
 
 @pytest.mark.thorough(but=["turn"])
 @pytest.mark.parametrize("durability", ["turn", "epoch"])
-def test_it_goes_on_after_each_kill_also_with_more_agents_and_a_new_version(start, cleancut, durability):
+def test_folder_mode_survives_kills_added_agents_and_a_new_version(start, cleancut, durability):
     def again(*more):
         return start("shop", f"durability={durability}", *more)
 
@@ -116,7 +116,7 @@ def test_a_second_process_is_refused_and_neither_a_held_loop_nor_a_forked_child_
 
 
 @pytest.mark.thorough
-def test_the_commands_say_the_same_whether_it_runs_or_not(start, cleancut):
+def test_commands_give_the_same_output_for_a_running_and_a_stopped_program(start, cleancut):
     def look():
         assert cleancut("epoch verify gold")["ok"]
         assert cleancut("epoch restore gold --check")["ok"]
@@ -158,7 +158,7 @@ def test_the_commands_say_the_same_whether_it_runs_or_not(start, cleancut):
 
 
 @pytest.mark.thorough
-def test_an_agent_that_is_missing_after_a_kill_is_named_with_the_way_out(start, cleancut):
+def test_an_agent_that_is_missing_after_a_kill_is_named_with_the_remedy(start, cleancut):
     program = start("shop", "agents=b,a", "durability=epoch")
     program.order("o1")
     epoch(cleancut)
@@ -171,7 +171,7 @@ def test_an_agent_that_is_missing_after_a_kill_is_named_with_the_way_out(start, 
 
 @pytest.mark.thorough
 @pytest.mark.parametrize(("count", "durability", "end"), [(1, "epoch", Process.end), (3, "turn", Process.crash)])
-def test_it_grows_into_a_cluster_with_its_epochs_steps_and_questions(start, cleancut, count, durability, end):
+def test_a_folder_converts_to_a_cluster_with_its_epochs_steps_and_questions(start, cleancut, count, durability, end):
     ports = free_ports(2 * count)
     listed = ",".join(f"c{n}=127.0.0.1:{ports[2 * n]}:{ports[2 * n + 1]}" for n in range(count))
     grow = f"keys init big --from shop --coordinators {listed}"
@@ -204,7 +204,7 @@ def test_it_grows_into_a_cluster_with_its_epochs_steps_and_questions(start, clea
     assert lines("charges") == ["o1", "o2", "large", "o3"]
 
 
-def test_the_first_example_goes_on_where_it_was_killed(start):
+def test_the_first_example_continues_where_it_was_killed(start):
     example = str(Path(__file__).parents[2] / "examples/first.py")
     first = start(program=example)
     assert [first.stdout.readline() for _ in range(2)] == ["charging order 1\n", "charging order 2\n"]

@@ -174,7 +174,7 @@ async def test_a_process_that_dies_at_any_point_sells_everything_once(tmp_path: 
 
 @pytest.mark.thorough
 @pytest.mark.timeout(180)
-async def test_a_frozen_twin_that_wakes_after_its_successor_began_writes_nothing_and_ends_with_a_clear_error(
+async def test_a_frozen_zombie_that_wakes_after_its_successor_began_writes_nothing_and_ends_with_a_clear_error(
     tmp_path: Path,
 ) -> None:
     async with shop(tmp_path) as one:

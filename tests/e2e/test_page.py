@@ -462,7 +462,7 @@ def test_no_label_of_a_crowded_cut_covers_another(open_tab, shop, width):
 
 
 @pytest.mark.thorough
-def test_going_back_and_forking_show_first_what_would_happen(shop, tab):
+def test_restore_and_fork_show_a_preview_first(shop, tab):
     number = shop.epoch()
     tab.open(f"epochs/{number}")
     tab.press("Name it")

@@ -176,7 +176,7 @@ def test_new_questions_do_not_push_away_those_that_somebody_works_on(desk, tab):
 
 
 @pytest.mark.thorough
-def test_on_a_phone_all_fits_and_one_folder_is_not_told_of_clusters(desk, open_tab):
+def test_the_page_fits_a_phone_and_hides_cluster_details_in_folder_mode(desk, open_tab):
     desk.file("phone", 100, "It fell.")
     desk.reply("phone")
     epoch = f"epochs/{desk.epoch()}"

@@ -26,7 +26,7 @@ class Clerk(Agent, kind="clerk"):
             ctx.emit("paper", note.text)
 
 
-async def test_epochs_follow_the_work_and_stop_with_it(tmp_path):
+async def test_epochs_are_taken_only_while_there_is_work(tmp_path):
     async def cleancut(words):
         command = ("-m", "coordinator.cli", *words.split(), "--dir", str(tmp_path))
         process = await asyncio.create_subprocess_exec(sys.executable, *command, stdout=asyncio.subprocess.PIPE)

@@ -116,7 +116,7 @@ def test_a_reader_that_goes_away_ends_it_quietly(newcomer):
 
 
 @pytest.mark.thorough
-def test_the_first_installed_framework_is_taken_and_a_broken_one_is_named(newcomer):
+def test_the_first_installed_framework_is_taken_and_a_broken_one_is_reported(newcomer):
     (newcomer.site / "langgraph").mkdir()
     (newcomer.site / "langgraph/__init__.py").touch()
     (newcomer.site / "langchain_core.py").touch()

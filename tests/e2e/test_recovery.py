@@ -58,7 +58,7 @@ async def kill(cluster, name):
     await child.wait()
 
 
-async def test_participant_that_is_killed_and_started_again_takes_everybody_to_the_newest_epoch(cluster):
+async def test_participant_that_is_killed_and_started_again_rolls_the_cluster_to_the_newest_epoch(cluster):
     before = await incarnation_of(cluster)
     epoch = (await cluster.commit_one())["epoch"]
     await kill(cluster, VICTIM)
@@ -91,7 +91,7 @@ async def test_kill_in_the_middle_of_an_epoch_aborts_it_and_goes_back_to_the_one
 
 
 @pytest.mark.thorough
-async def test_frozen_twin_that_wakes_after_its_successor_has_started_ends_with_a_clear_error(cluster):
+async def test_frozen_zombie_that_wakes_after_its_successor_has_started_ends_with_a_clear_error(cluster):
     """A8: everything that it still does is refused; its successor and the others never notice."""
     before = await incarnation_of(cluster)
     await cluster.commit_one()
@@ -114,7 +114,7 @@ async def test_frozen_twin_that_wakes_after_its_successor_has_started_ends_with_
 
 @pytest.mark.thorough(but=["restore.halted", "restore.loaded", "restored.after_send"])
 @pytest.mark.parametrize("step", STEPS)
-async def test_another_one_that_is_killed_at_this_step_of_the_restore(cluster, step):
+async def test_recovery_survives_a_second_participant_kill_at_each_restore_step(cluster, step):
     before = await incarnation_of(cluster)
     await cluster.commit_one()
     other = "bank-3"
@@ -132,7 +132,7 @@ async def test_another_one_that_is_killed_at_this_step_of_the_restore(cluster, s
 
 
 @pytest.mark.thorough
-async def test_all_participants_at_once(cluster):
+async def test_recovery_survives_killing_all_participants_at_once(cluster):
     before = await incarnation_of(cluster)
     epoch = (await cluster.commit_one())["epoch"]
     await asyncio.gather(*(kill(cluster, name) for name in cluster.specs))
@@ -144,7 +144,7 @@ async def test_all_participants_at_once(cluster):
 
 
 @pytest.mark.thorough
-async def test_operator_goes_back_by_the_command(cluster):
+async def test_an_operator_rolls_back_with_the_cli(cluster):
     before = await incarnation_of(cluster)
     first = (await cluster.commit_one())["epoch"]
     await cluster.commit_one()
@@ -160,7 +160,7 @@ async def test_operator_goes_back_by_the_command(cluster):
 
 
 @pytest.mark.thorough
-async def test_agents_of_one_that_stays_away_go_to_the_others(tmp_path):
+async def test_agents_of_one_that_stays_down_go_to_the_others(tmp_path):
     policy = {**AUTO, "takeover_after_ms": 1_000}
     async with real_cluster(tmp_path, policy=policy, lease_ms=LEASE_MS, takes=True) as cluster:
         await cluster.commit_one()
@@ -204,7 +204,7 @@ async def test_agent_is_moved_with_its_money_by_the_command(tmp_path):
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("step", ["rollback.applied", "fence.after_raise", "restore.sent", "restored.applied"])
-async def test_leader_that_is_killed_at_this_step_of_the_restore(tmp_path, step):
+async def test_recovery_survives_a_leader_kill_at_each_restore_step(tmp_path, step):
     points = {step: "exit"}
     async with real_cluster(
         tmp_path, coordinators=3, participants=3, policy=AUTO, points=points, lease_ms=LEASE_MS

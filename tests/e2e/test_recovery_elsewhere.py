@@ -24,7 +24,7 @@ AUTO = {"recovery": "auto", "takeover_after_ms": 0, "max_rollbacks": 0}
 
 
 @pytest.mark.thorough
-async def test_what_was_taken_on_six_hosts_is_restored_on_two_and_then_on_twelve(tmp_path):
+async def test_a_snapshot_of_six_hosts_restores_on_two_and_on_twelve(tmp_path):
     """In-flight messages come once, in order per original channel: every sum holds, and every cut verifies offline."""
     async with real_cluster(tmp_path, participants=6, policy=AUTO, takes=True, busy=True) as cluster:
         record = await cluster.commit_one()
@@ -94,7 +94,7 @@ LATE = "notebook/late"
 
 @pytest.mark.thorough
 @HELD
-async def test_host_that_comes_back_has_what_it_was_given_and_nobody_waits_for_anybody_else(tmp_path, held):
+async def test_a_returning_host_keeps_its_adopted_agents_without_delay(tmp_path, held):
     """Its own program does not name the agent, and no other host takes agents over, so a wait would last for ever."""
     async with real_cluster(tmp_path, policy=AUTO, takes=True) as cluster:
         await a_newcomer_gives_its_agent_to(cluster, "bank-3", held=held)
@@ -108,7 +108,7 @@ async def test_host_that_comes_back_has_what_it_was_given_and_nobody_waits_for_a
 
 @pytest.mark.thorough
 @HELD
-async def test_agent_is_at_home_again_if_the_host_that_it_was_given_to_never_comes_back(tmp_path, held):
+async def test_an_agent_returns_to_its_original_host_if_its_adopter_is_lost(tmp_path, held):
     """If no epoch holds the agent, the rollback goes back to before it began, and it begins at home."""
     async with real_cluster(tmp_path, policy={**AUTO, "takeover_after_ms": 500}, takes=True) as cluster:
         await a_newcomer_gives_its_agent_to(cluster, "bank-3", held=held)
@@ -136,7 +136,7 @@ async def a_newcomer_gives_its_agent_to(cluster, name, *, held):
 
 
 @pytest.mark.thorough
-async def test_charges_of_one_that_never_comes_back_are_found_out_by_who_takes_its_agents(tmp_path):
+async def test_the_adopting_host_resolves_the_charges_of_a_lost_host(tmp_path):
     """It is killed inside a charge, after others since the epoch.
 
     Nobody can read the effect ledger on its disk any more.

@@ -96,7 +96,7 @@ def test_steps_from_before_a_rollback_still_expire_after_a_restart(start, cleanc
 
 
 @pytest.mark.thorough
-def test_a_full_disk_is_freed_although_the_ledger_lies_on_it(start, cleancut, tmp_path):
+def test_a_full_disk_is_freed_although_the_ledger_is_stored_on_it(start, cleancut, tmp_path):
     with small_disk(tmp_path / "disk", "2m") as disk:
         program = start("disk/shop")
         work(program, cleancut, "abcdefgh", "disk/shop")

@@ -4,7 +4,7 @@ from tests.property.test_same_way import killed_and_started_again
 from tests.redis_server import RedisServer
 
 
-async def test_drawn_handlers_take_the_same_way_after_a_kill(tmp_path):
+async def test_generated_handlers_replay_deterministically_after_a_kill(tmp_path):
     server = RedisServer(tmp_path)
     server.start()
     try:

@@ -41,7 +41,7 @@ def hits(cluster: CliCluster, epoch: str) -> int:
     return found
 
 
-def test_savepoint_is_gone_back_to_by_name_after_all_coordinators_were_killed(cluster: CliCluster) -> None:
+def test_a_savepoint_restores_by_name_after_all_coordinators_were_killed(cluster: CliCluster) -> None:
     taken = cluster.document("epoch", "trigger", "--name", "before-the-migration")
     assert taken["names"] == ["before-the-migration"]
     number = taken["epoch"]

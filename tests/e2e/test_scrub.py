@@ -19,7 +19,7 @@ runpy.run_path({PROGRAM!r}, run_name="__main__")
 """
 
 
-def test_lost_packs_are_written_anew_without_a_restart(start, cleancut):  # noqa: F811
+def test_lost_packs_are_rewritten_without_a_restart(start, cleancut):  # noqa: F811
     program = start(HURRIED, program="-c")
     program.order("2000")
     cleancut("epoch trigger")

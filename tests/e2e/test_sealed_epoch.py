@@ -69,7 +69,7 @@ def flip(path):
     path.write_bytes(bytes([data[0] ^ 1]) + data[1:])
 
 
-async def test_an_epoch_whose_part_has_rotted_is_named_given_up_and_followed_by_the_next(cluster):
+async def test_an_epoch_whose_part_is_corrupt_is_named_given_up_and_followed_by_the_next(cluster):
     number, victim = await orphaned(cluster, flip)
 
     leader = await cluster.leader()

@@ -85,7 +85,7 @@ async def test_sigterm_moves_an_endless_tool_loop_to_a_host_with_another_effect_
 
 
 @pytest.mark.thorough
-async def test_a_fork_of_one_folder_goes_on_with_its_agents_on_two_hosts(tmp_path):
+async def test_a_fork_of_one_folder_continues_with_its_agents_on_two_hosts(tmp_path):
     shop, fork = str(tmp_path / "shop"), str(tmp_path / "fork")
     async with Participant(hosts=[Customer], folder=shop) as alone:
         await asyncio.gather(*(alone.call(name, Note(1)) for name in NAMES))

@@ -36,7 +36,7 @@ def log(cluster, name):
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("count", [1, 3])
-def test_coordinators_wait_until_the_participants_have_left_in_order(tmp_path, count):
+def test_coordinators_wait_until_the_participants_have_left_gracefully(tmp_path, count):
     coordinators = [f"c{number + 1}" for number in range(count)]
     with closing(CliCluster(tmp_path / "shop", count)) as cluster:
         for name in coordinators:

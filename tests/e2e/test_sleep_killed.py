@@ -18,7 +18,7 @@ PROGRAM = str(Path(__file__).with_name("sleep_program.py"))
 
 @pytest.mark.thorough(but=["turn"])
 @pytest.mark.parametrize("durability", ["turn", "epoch"])
-def test_sleepers_go_on_after_a_kill_and_the_forgotten_stay_gone(start, cleancut, durability):  # noqa: F811
+def test_sleepers_continue_after_a_kill_and_the_forgotten_stay_gone(start, cleancut, durability):  # noqa: F811
     def listed(options=""):
         names, after = [], ""
         while True:
@@ -48,7 +48,7 @@ def test_sleepers_go_on_after_a_kill_and_the_forgotten_stay_gone(start, cleancut
 
 
 @pytest.mark.thorough
-def test_a_forgotten_agent_leaves_the_store_that_it_shares_with_sleepers(start, cleancut):  # noqa: F811
+def test_a_forgotten_agent_is_erased_from_a_store_shared_with_sleepers(start, cleancut):  # noqa: F811
     def stored():
         return any(b"s3cret" in data for data in contents("shop/store").values())
 
@@ -67,7 +67,7 @@ def test_a_forgotten_agent_leaves_the_store_that_it_shares_with_sleepers(start, 
 
 
 @pytest.mark.thorough
-def test_filed_sleepers_outlast_a_kill_encryption_a_collection_and_an_import(start, cleancut, monkeypatch):  # noqa: F811
+def test_filed_sleepers_survive_a_kill_encryption_a_collection_and_an_import(start, cleancut, monkeypatch):  # noqa: F811
     names = [str(number) for number in range(SLEEPERS_FILED_AT + 20)]
 
     def filed():

@@ -32,7 +32,7 @@ def fill(program, command, count):
 
 @pytest.mark.thorough(but=["turn-3"])
 @pytest.mark.parametrize(("durability", "count"), [("turn", 3), ("epoch", SLEEPERS_FILED_AT + 8)])
-def test_they_are_listed_and_answered_through_kills(start, cleancut, durability, count):  # noqa: F811
+def test_sleeping_turns_are_listed_and_answered_across_kills(start, cleancut, durability, count):  # noqa: F811
     program = start(durability, program=PROGRAM)
     fill(program, cleancut, count)
     asked = listed(cleancut)
@@ -57,7 +57,7 @@ def test_they_are_listed_and_answered_through_kills(start, cleancut, durability,
 
 
 @pytest.mark.thorough
-def test_check_tries_filed_turns_and_a_copy_asks_their_questions_anew(start, cleancut):  # noqa: F811
+def test_check_tries_filed_turns_and_a_copy_asks_their_questions_again(start, cleancut):  # noqa: F811
     count, program = SLEEPERS_FILED_AT, start("turn", program=PROGRAM)
     fill(program, cleancut, count)
     program.end()

@@ -81,7 +81,7 @@ def test_a_process_that_dies_in_a_step_charges_once_or_asks(tmp_path: Path, poin
 
 @pytest.mark.thorough(but=["effect.called"])
 @pytest.mark.parametrize("point", ["effect.claimed", "effect.called"])
-def test_the_same_with_the_ledger_in_redis(tmp_path: Path, server: RedisServer, point: str):
+def test_a_crash_in_a_step_charges_once_or_asks_with_a_redis_ledger(tmp_path: Path, server: RedisServer, point: str):
     dies(tmp_path, "resolve", server.url, point)
     server.kill()
     server.start()
@@ -89,7 +89,7 @@ def test_the_same_with_the_ledger_in_redis(tmp_path: Path, server: RedisServer, 
     assert (found["charges"], found["parked"]) == (1, [])
 
 
-def test_the_frozen_twin_is_refused_and_ends_with_a_clear_error(tmp_path: Path):
+def test_the_frozen_zombie_is_refused_and_ends_with_a_clear_error(tmp_path: Path):
     """A8: suspended inside a step; its successor finds out what became of it and goes on; the twin wakes up."""
     hangs = tmp_path / "hangs"
     hangs.touch()

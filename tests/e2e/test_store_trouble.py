@@ -26,7 +26,7 @@ async def turns(cluster):
     return sum([(await cluster.statistics(name))["turns"] for name in cluster.specs])
 
 
-async def test_full_disk_aborts_with_errno_while_agents_work_on_and_room_heals_it_without_a_restart(tmp_path):
+async def test_a_full_disk_aborts_the_epoch_with_errno_and_freeing_space_recovers(tmp_path):
     """The disk fills up between two epochs; the epoch names participant, phase and ENOSPC; the one after has room
     again.
     """

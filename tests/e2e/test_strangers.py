@@ -116,7 +116,7 @@ async def rises(cluster, before, name, by=1):
     await until(risen, f"{name} rises by {by}")
 
 
-async def test_first_messages_of_strangers_are_refused(cluster, wire, unharmed):
+async def test_handshakes_of_unauthenticated_peers_are_refused(cluster, wire, unharmed):
     """No handshake, a wrong one, one for another cluster or participant, one that is too long, one without
     the secret.
     """

@@ -56,7 +56,7 @@ async def comes_back(cluster, before):
     await cluster.judge()
 
 
-async def test_participant_that_is_killed_goes_on_and_nobody_else_notices(cluster):
+async def test_participant_that_is_killed_continues_and_nobody_else_notices(cluster):
     for _ in range(3):
         before = await sessions(cluster)
         await kill(cluster, VICTIM)
@@ -75,7 +75,7 @@ async def test_death_at_this_step_loses_and_repeats_nothing(cluster, point):
 
 
 @pytest.mark.thorough
-async def test_frozen_twin_acknowledges_nothing_more_and_ends(cluster):
+async def test_frozen_zombie_acknowledges_nothing_more_and_ends(cluster):
     before = await sessions(cluster)
     twin = cluster.participants[VICTIM]
     cluster.signal(twin, signal.SIGSTOP)
@@ -95,7 +95,7 @@ async def test_frozen_twin_acknowledges_nothing_more_and_ends(cluster):
 
 
 @pytest.mark.thorough
-async def test_lost_disk_takes_everybody_to_the_newest_epoch(cluster):
+async def test_lost_disk_rolls_the_cluster_to_the_newest_epoch(cluster):
     await kill(cluster, VICTIM)
     (cluster.folder / "local" / VICTIM / "turns.json").unlink()
     await cluster.join(VICTIM)
@@ -105,7 +105,7 @@ async def test_lost_disk_takes_everybody_to_the_newest_epoch(cluster):
 
 
 @pytest.mark.thorough
-async def test_who_was_given_an_agent_goes_on_with_it_and_who_gave_it_without(tmp_path):
+async def test_an_agent_move_survives_restarts_of_both_hosts(tmp_path):
     """Neither takes anybody else back, though their programs name the same agents as ever."""
     policy = {**AUTO, "durability": "turn"}
     async with real_cluster(tmp_path, policy=policy, lease_ms=LEASE_MS, takes=True) as cluster:

@@ -163,7 +163,7 @@ async def test_value_that_does_not_fit_its_field_is_refused_where_it_is_set_and_
     await cluster.judge()
 
 
-async def test_all_of_it_ends_with_every_participant_at_work(cluster):
+async def test_all_participants_are_still_running_at_the_end(cluster):
     """Nothing above has cost a session, left a part open or stopped an agent."""
     await asyncio.gather(
         *(until(lambda name=name: _rests(cluster, name), f"{name} holds no part") for name in cluster.specs)

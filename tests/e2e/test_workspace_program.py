@@ -109,7 +109,7 @@ async def test_pages_and_packs_go_with_their_epochs():
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("option", ["", "--do-repeatable"])
-async def test_a_fork_goes_on_in_a_copy_of_the_folder(tmp_path, option):
+async def test_a_fork_continues_in_a_copy_of_the_folder(tmp_path, option):
     async def run(line):
         return await asyncio.to_thread(command, line)
 

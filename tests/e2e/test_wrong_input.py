@@ -58,7 +58,7 @@ async def ended(cluster, /, **changes):
     return json.loads(said)["ended"]
 
 
-async def test_wrong_secret_is_told_as_such_and_shown_to_nobody(cluster, tmp_path):
+async def test_a_wrong_secret_is_reported_and_never_printed(cluster, tmp_path):
     wrong = tmp_path / "other.secret"
     wrong.touch(mode=0o600)
     text = secrets.token_hex(32)
@@ -68,7 +68,7 @@ async def test_wrong_secret_is_told_as_such_and_shown_to_nobody(cluster, tmp_pat
     assert text not in said
 
 
-async def test_secret_that_is_missing_or_short_or_readable_by_all_is_told_with_its_file(cluster, tmp_path):
+async def test_secret_that_is_missing_or_short_or_readable_by_all_is_reported_with_its_file(cluster, tmp_path):
     short = tmp_path / "short.secret"
     short.touch(mode=0o600)
     short.write_text("too short")
@@ -124,7 +124,7 @@ async def test_hostile_names_are_refused_before_anything_is_connected(cluster):
     await cluster.commit_one()
 
 
-async def test_port_in_use_is_named(cluster):
+async def test_port_in_use_is_reported(cluster):
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         said = await refused(cluster, listen=f"127.0.0.1:{port}")
@@ -133,7 +133,7 @@ async def test_port_in_use_is_named(cluster):
 
 
 @pytest.mark.thorough
-async def test_store_that_is_no_folder_is_named(cluster, tmp_path):
+async def test_store_that_is_no_folder_is_reported(cluster, tmp_path):
     said = await refused(cluster, store=str(tmp_path / "nowhere"))
     assert str(tmp_path / "nowhere") in said
     assert re.search(r"create|mkdir", said)
@@ -161,7 +161,7 @@ async def test_failpoints_in_a_process_that_must_not_have_them_are_refused(clust
 
 
 @pytest.mark.thorough
-async def test_after_all_that_nothing_is_wrong(cluster):
+async def test_the_cluster_is_healthy_after_all_invalid_input(cluster):
     history = await cluster.judge()
     assert all(each["state"] == "committed" for each in history)
     rows = (await cluster.call("GET", "/v1/participants?fresh=1"))["participants"]

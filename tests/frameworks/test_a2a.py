@@ -123,7 +123,7 @@ def error(name, text=None):
 
 @pytest.mark.thorough(but=["turn"])
 @pytest.mark.parametrize("durability", ["turn", "epoch"])
-async def test_a_task_outlasts_kills_of_the_web_workers_and_of_the_agents(rig, worker, durability):
+async def test_a_task_survives_kills_of_the_web_workers_and_of_the_agents(rig, worker, durability):
     from a2a.client import A2AClientError
 
     agents, first, second = rig.start(AGENTS, durability), worker(), worker()
@@ -323,7 +323,7 @@ async def test_a_body_that_a_foreign_page_could_post_is_refused(tmp_path, path, 
             assert (answer.status_code, answer.json()["error"]["code"]) == (415, code)
 
 
-def test_wrong_settings_are_named(tmp_path):
+def test_invalid_settings_are_reported(tmp_path):
     client = Client(folder=tmp_path)
     with pytest.raises(ConfigError, match="url"):
         a2a.app("desk", client, url="desk.example.com")

@@ -181,7 +181,7 @@ def texts_after_changes_in_place(folder):
     return found
 
 
-def test_each_change_in_place_of_an_old_message_is_saved_and_a_look_at_it_is_none(rig):
+def test_in_place_changes_to_old_messages_are_saved_and_reads_are_not_changes(rig):
     found = rig.run(
         "tests.frameworks.pydantic_ai_programs:tests.frameworks.test_adapters_cost:texts_after_changes_in_place"
     )

@@ -87,7 +87,7 @@ def test_a_stream_is_whole_only_with_its_last_event_and_without_an_error(form, e
         (framed([])[0], wrapped(MESSAGES)[1] + frame({"message": "gone"}, b"exception"), False),
     ],
 )
-def test_other_failures_after_the_status_200(kind, body, whole):
+def test_failures_after_status_200_are_detected(kind, body, whole):
     assert read(kind, body).whole is whole
 
 
@@ -132,7 +132,7 @@ def test_each_token_counts_once(events):
         ("/messages", {"messages": [{"to": "ann"}]}, False),
     ],
 )
-def test_what_looks_like_a_request_to_a_model(path, body, looks):
+def test_model_requests_are_recognized(path, body, looks):
     assert looks_like_a_models(path, json.dumps(body).encode()) is looks
 
 
@@ -145,5 +145,5 @@ def test_what_looks_like_a_request_to_a_model(path, body, looks):
         ("a task-with-a-very-long-name has **no** key", "a task-with-a-very-long-name has **no** key"),
     ],
 )
-def test_what_looks_like_a_key_is_hidden(text, shown):
+def test_api_keys_are_redacted(text, shown):
     assert without_keys(text, set()) == shown

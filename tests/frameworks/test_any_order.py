@@ -44,7 +44,7 @@ def asked(rig):
 
 @pytest.mark.thorough(but=[f"{each}-False" for each in WAYS] + ["request-True"])
 @pytest.mark.parametrize(("how", "together"), [(how, together) for how in WAYS for together in (False, True)])
-def test_each_gets_its_own_answer_and_none_is_asked_twice(rig, how, together):
+def test_each_request_gets_its_own_answer_and_none_is_repeated(rig, how, together):
     talk = TALK, how, "It is {now}. Who is {name}?"
     rig.kill_at(lambda label: "cid" in label, *talk, "ann bob cid dan", together)
     rig.kill_at(lambda label: "cid" in label, *talk, "dan bob cid ann", together)
@@ -54,7 +54,7 @@ def test_each_gets_its_own_answer_and_none_is_asked_twice(rig, how, together):
 
 @pytest.mark.thorough(but=["graph"])
 @pytest.mark.parametrize("how", RUNS)
-def test_each_is_paid_once_if_all_come_in_another_order(rig, how):
+def test_reordered_payments_each_run_once(rig, how):
     rig.kill_at("DO buy(cid) #1", TALK, how, BUY, "ann bob cid dan", True)
     process = rig.start(TALK, how, BUY, "dan cid ann bob", True)
     assert_own(process.result(), "ann bob cid dan")
@@ -86,7 +86,7 @@ def test_only_a_changed_system_prompt_gets_the_record_without_an_operator(rig, h
 
 @pytest.mark.thorough(but=["request", "graph"])
 @pytest.mark.parametrize("how", WAYS)
-def test_a_request_with_another_id_is_made_again_if_nothing_rests_on_it(rig, how):
+def test_a_request_with_another_id_is_made_again_if_nothing_depends_on_it(rig, how):
     talk = TALK, how, "Case {id}: who is {name}?", "ann bob"
     rig.kill_at(lambda label: "bob" in label, *talk)
     assert_own(rig.run(*talk), "ann bob")
@@ -200,7 +200,7 @@ async def orders(folder, words):
         return await host.call("desk/ann", Say("go"), token="1")
 
 
-def test_such_a_tool_that_was_cut_off_finds_its_payment_although_its_words_are_others(rig):
+def test_an_interrupted_repeatable_tool_finds_its_payment_despite_reworded_arguments(rig):
     program = TALK.replace("any_order_programs:talk", "test_any_order:orders")
     rig.kill_at("tell", program, "tea")
     process = rig.start(program, "tea, please")
@@ -247,7 +247,7 @@ FRAMEWORKS = ["graph", "pydantic_ai", "openai_agents"]
 @pytest.mark.parametrize("together", [False, True])
 @pytest.mark.parametrize("where", ["object", "settings"])
 @pytest.mark.parametrize("how", FRAMEWORKS)
-def test_runs_are_told_apart_by_objects_and_settings(rig, how, where, together):
+def test_runs_are_distinguished_by_objects_and_settings(rig, how, where, together):
     rig.kill_at("tell", ONE_PROMPT, how, where, "ann bob", together)
     process = rig.start(ONE_PROMPT, how, where, "cid bob ann" if together else "bob ann cid", together)
     assert_own(process.result(), "ann bob cid")
@@ -278,7 +278,7 @@ class Account:
     [(lambda n: Account(n, 0), True), (lambda n: [*[0] * 20, n, *[0] * 20], True), (lambda n: Account(0, n), False)],
     ids=["an id", "the middle of a list", "a counter"],
 )
-async def test_what_tells_two_runs_with_one_prompt_apart(make, follows):
+async def test_runs_with_the_same_prompt_are_distinguished(make, follows):
     found = []
 
     async def tool():
@@ -326,7 +326,7 @@ class Bank(Agent, kind="bank"):
     ("what", "names"),
     [("nothing", 3), ("a call", 1), ("a payment in the second attempt", 2), ("a run without a name", 0)],
 )
-async def test_a_reworded_run_in_a_retried_step_keeps_its_name_once_something_rests_on_it(what, names, tmp_path):
+async def test_a_reworded_run_in_a_retried_step_keeps_its_name_once_something_depends_on_it(what, names, tmp_path):
     found = []
 
     async def tool():

@@ -68,13 +68,13 @@ async def stopped_and_killed(folder, depth, ends):
 
 
 @pytest.mark.parametrize(("depth", "ends"), [(1, False), (3, False), (1, True)])
-def test_after_a_kill_the_tidying_knows_of_a_payment_in_tools_that_were_stopped_or_have_just_ended(rig, depth, ends):
+def test_after_a_kill_the_cleanup_knows_of_a_payment_in_tools_that_were_stopped_or_have_just_ended(rig, depth, ends):
     program = "tests.frameworks.test_catching_up:stopped_and_killed", depth, ends
     rig.kill_at("tidy", *program)
     assert rig.run(*program) == [["paid"]]
 
 
-async def test_a_tool_does_not_begin_to_take_steps_while_its_turn_tidies_up(tmp_path):
+async def test_a_tool_does_not_begin_to_take_steps_while_its_turn_cleans_up(tmp_path):
     begun, tidying, over, paid = asyncio.Event(), asyncio.Event(), asyncio.Event(), []
 
     async def clerk():
@@ -101,7 +101,7 @@ async def test_a_tool_does_not_begin_to_take_steps_while_its_turn_tidies_up(tmp_
 
 
 @pytest.mark.parametrize("shielded", [False, True])
-async def test_a_step_deep_in_tools_does_not_outrun_the_cancellation_unless_the_tidying_waits_for_it(
+async def test_a_step_deep_in_tools_does_not_outrun_the_cancellation_unless_the_cleanup_waits_for_it(
     tmp_path, shielded
 ):
     begun, tasks, paid = asyncio.Event(), [], []

@@ -16,7 +16,7 @@ PLANTED = {
 
 
 @pytest.mark.parametrize("name", PLANTED)
-def test_it_sees_each_planted_difference_and_no_other(rig, name):
+def test_the_comparison_detects_exactly_the_injected_differences(rig, name):
     found = Comparison(rig, "tests.frameworks.compared_planted", name).differences()
     assert [each[: len(start)] for each, start in zip(found, PLANTED[name], strict=True)] == PLANTED[name]
     assert rig.kills == (0 if name == "all_without_a_kill" else 2)
@@ -27,6 +27,6 @@ def test_one_kill_in_the_last_request_sees_a_tool_that_is_no_step(rig):
     assert (found[0], rig.kills) == ('with kills: tool calls: 1 repeated, such as "buy tea"', 1)
 
 
-def test_ids_may_be_drawn_anew_but_a_result_must_stay_with_its_call():
+def test_ids_may_be_regenerated_but_a_result_must_stay_with_its_call():
     a, b, c = (f"call_{each * 16}" for each in "abc")
     assert same_form([a, b, a]) == same_form([c, a, c]) != same_form([a, b, b])

@@ -126,7 +126,7 @@ async def desk(folder, run, attempts=5):
         ),
     ],
 )
-async def test_an_error_says_whether_it_passes_and_when(server, client, answer, sort, seconds):
+async def test_an_error_reports_whether_it_is_transient_and_when_to_retry(server, client, answer, sort, seconds):
     server.answers = [answer]
     with pytest.raises(Exception) as caught:  # noqa: PT011 - each client has its own
         await getattr(server, client)()
@@ -218,7 +218,7 @@ async def test_an_expired_key_is_told_to_a_caller_and_uses_up_no_other_input(tmp
         (type("ModelBehaviorError", (Limit,), {})(), True, None),
     ],
 )
-async def test_a_caller_is_told_of_what_would_come_again(tmp_path, raised, in_request, attempts):
+async def test_a_permanent_error_reaches_the_caller(tmp_path, raised, in_request, attempts):
     made = []
 
     def fail():
@@ -235,7 +235,7 @@ async def test_a_caller_is_told_of_what_would_come_again(tmp_path, raised, in_re
     assert len(made) == (attempts or 4)
 
 
-async def test_listeners_forget_the_words_of_a_broken_answer_before_a_fallback(tmp_path, server):
+async def test_listeners_discard_a_broken_answer_before_the_fallback(tmp_path, server):
     server.answers, heard = [(200, WORD + 'data: {"error": {"message": "gone"}}\n\n')], asyncio.Event()
 
     async def broken():

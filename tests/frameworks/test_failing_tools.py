@@ -5,7 +5,7 @@ import pytest
 
 @pytest.mark.thorough(but=["langgraph"])
 @pytest.mark.parametrize("framework", ["langgraph", "pydantic-ai", "openai-agents"])
-def test_the_caller_gets_the_error_and_the_conversation_goes_on_with_what_was_done(rig, framework):
+def test_the_caller_gets_the_error_and_the_conversation_continues_with_what_was_done(rig, framework):
     first, second, calls, parked, listed = rig.run(
         "tests.frameworks.failing_programs:talk", framework, "DO buy(tea) | pay(5)"
     )

@@ -67,7 +67,7 @@ def results(kind, folder):
     return found
 
 
-def test_langgraph(tmp_path):
+def test_history_records_a_langgraph_run(tmp_path):
     from langchain.agents import create_agent
     from langchain_openai import ChatOpenAI
 

@@ -128,7 +128,7 @@ async def test_a_node_whose_state_differs_after_a_rollback_runs_again_and_keeps_
         assert rig.tool_calls() == {"add 1": 1, "add 2": 1}
 
 
-async def test_a_429_is_tried_again_and_a_message_that_gets_400_is_not_kept(lg, llm, rig):
+async def test_a_429_is_retried_and_a_message_that_gets_400_is_not_kept(lg, llm, rig):
     troubles = [ConnectionError(), 429]
 
     def script(call):
@@ -256,7 +256,7 @@ async def test_a_long_run_keeps_its_whole_state_and_few_checkpoints(lg, delta):
         assert await cluster.call("long/1", Say("go")) == "71"
 
 
-async def test_what_cannot_work_is_refused_by_name(lg):
+async def test_unsupported_setups_are_refused_by_name(lg):
     from pydantic import BaseModel
 
     class Typed(BaseModel):
@@ -298,7 +298,7 @@ async def test_outside_of_a_kind_a_graph_runs_as_before(lg, llm, rig):
     assert "".join([each.text async for each in llm.astream("hello")]).startswith("You said: hello")
 
 
-async def test_a_tool_that_was_cut_off_is_in_doubt_until_a_person_gives_its_result(lg, llm, rig, tmp_path):
+async def test_a_tool_that_was_interrupted_is_in_doubt_until_a_person_gives_its_result(lg, llm, rig, tmp_path):
     charged = []
 
     @lg.tool
@@ -321,7 +321,7 @@ async def test_a_tool_that_was_cut_off_is_in_doubt_until_a_person_gives_its_resu
     assert charged == ["ann"]
 
 
-async def test_a_graph_runs_in_a_handler_of_ones_own_and_its_nodes_emit_and_set_timers(lg):
+async def test_a_graph_runs_in_a_custom_handler_and_its_nodes_emit_and_set_timers(lg):
     from cleancut.langgraph import GraphAgent
     from cleancut.sinks import MemorySink
 
@@ -349,7 +349,7 @@ async def test_a_graph_runs_in_a_handler_of_ones_own_and_its_nodes_emit_and_set_
     assert sink.values == [{"text": "1"}, {"text": "2"}]
 
 
-async def test_tools_that_run_graphs_side_by_side_ask_and_hand_off(lg, llm, rig, tmp_path):
+async def test_tools_that_run_graphs_in_parallel_ask_and_hand_off(lg, llm, rig, tmp_path):
     from langgraph.types import Command
 
     helper = lg.create_agent(llm, [lg.pay])

@@ -86,7 +86,7 @@ async def test_what_a_tool_writes_to_the_state_is_there_once_after_an_answer_and
 
 
 @pytest.mark.parametrize("nested", [False, True])
-async def test_untracked_values_outlast_a_restart_of_their_run_or_are_named(lg, tmp_path, caplog, nested):
+async def test_untracked_values_survive_a_restart_of_their_run_or_are_reported(lg, tmp_path, caplog, nested):
     from langgraph.channels import UntrackedValue
 
     lock = f"lock_{nested}"
@@ -137,7 +137,7 @@ async def test_a_tool_may_return_what_cannot_be_saved_until_a_crash_needs_it(lg,
     assert "the result of tool connect cannot be saved" in caplog.text
 
 
-async def test_a_state_that_cannot_be_saved_is_told_by_name(lg):
+async def test_a_state_that_cannot_be_saved_is_reported_by_name(lg):
     def node(state):
         return {"total": threading.Lock()}
 
@@ -146,7 +146,7 @@ async def test_a_state_that_cannot_be_saved_is_told_by_name(lg):
             await cluster.call("desk/ann", lg.Run({"add": 1}))
 
 
-async def test_a_graph_in_a_tool_goes_on_after_a_crash_without_a_setting(lg, llm, rig, tmp_path):
+async def test_a_graph_in_a_tool_continues_after_a_crash_without_a_setting(lg, llm, rig, tmp_path):
     async def wait(state):
         await gate()
 
@@ -397,7 +397,7 @@ async def test_the_next_message_closes_a_call_that_a_finished_run_has_left_open(
 
 
 @pytest.mark.parametrize("error", [OSError, Rejected])
-async def test_what_a_tool_has_written_before_it_raised_outlasts_a_crash(lg, llm, tmp_path, error):
+async def test_what_a_tool_has_written_before_it_raised_survives_a_crash(lg, llm, tmp_path, error):
     from langgraph.config import get_config
 
     calls, seen, text = [], [], "".join(map(str, range(50_000)))
@@ -452,7 +452,7 @@ async def test_a_stopped_sub_agent_leaves_its_files_and_not_its_own_values(lg, l
 
 @pytest.mark.parametrize("what", ["model", "tool", "graph", "graph in a task"])
 @pytest.mark.parametrize("where", ["node", "entrypoint", "entrypoint of 3126c19"])
-async def test_work_side_by_side_finds_its_own_records_in_any_order(lg, llm, rig, tmp_path, monkeypatch, what, where):
+async def test_work_in_parallel_finds_its_own_records_in_any_order(lg, llm, rig, tmp_path, monkeypatch, what, where):
     from langchain_core.runnables import RunnableLambda
     from langgraph.func import entrypoint
 

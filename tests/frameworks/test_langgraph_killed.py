@@ -28,7 +28,7 @@ def test_no_middleware_of_langchain_is_left_out(rig):
 
 
 @pytest.mark.thorough
-def test_killed_in_each_call_a_graph_makes_only_that_call_again(rig):
+def test_a_kill_in_any_call_repeats_only_that_call(rig):
     text = "DO buy(tea) pay(ann)"
     notes, lines = rig.under_fire(f"{PROGRAMS}:shop", text, "turn")
     asked = ["read news #0", "draft #0", "check #0", f"{text} #0", f"{text} #1"]
@@ -57,7 +57,7 @@ def test_finished_tasks_of_the_functional_api_do_not_run_again(rig):
 
 
 @pytest.mark.parametrize(("cut_off", "result"), [("tell", UNKNOWN), ("repeat", "did buy tea")])
-def test_a_deploy_with_another_prompt_and_other_tools_goes_on_with_the_turn(rig, cut_off, result):
+def test_a_deploy_with_another_prompt_and_other_tools_continues_with_the_turn(rig, cut_off, result):
     text = "DO buy(tea) buy(milk)"
     rig.kill_at("buy tea", f"{PROGRAMS}:desk", text, "Be brief.", ["buy"], cut_off)
     assert rig.run(f"{PROGRAMS}:desk", text, "Be kind.", ["pay", "buy"], cut_off).startswith(f"{result}, did buy milk")

@@ -194,7 +194,7 @@ async def test_a_stream_that_cannot_be_recorded_rejects_the_message_after_a_cras
 
 
 @pytest.mark.parametrize("crashes", [False, True])
-async def test_a_tool_s_writes_outlast_a_crash_after_its_error_has_ended_its_node(lg, llm, tmp_path, crashes):
+async def test_a_tool_s_writes_survive_a_crash_after_its_error_has_ended_its_node(lg, llm, tmp_path, crashes):
     from langgraph.config import get_config
 
     gate = Gate()
@@ -266,7 +266,7 @@ async def test_a_file_in_the_state_backend_outlasts_its_tool_s_error_and_a_crash
 
 
 @pytest.mark.parametrize("cut_off", ["doubt", "tell", "repeat"])
-async def test_a_failed_tool_s_writes_outlast_a_crash_while_its_neighbor_runs(lg, llm, tmp_path, monkeypatch, cut_off):
+async def test_a_failed_tool_s_writes_survive_a_crash_while_its_neighbor_runs(lg, llm, tmp_path, monkeypatch, cut_off):
     from langgraph.config import get_config
 
     # The neighbor's step must make the error durable, without the help of the delayed background write.

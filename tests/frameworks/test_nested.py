@@ -14,7 +14,7 @@ STOPS = [*((each, "loaded") for each in FRAMEWORKS), ("langgraph", "repeatable")
 
 @pytest.mark.thorough(but=ONE_OF_EACH)
 @pytest.mark.parametrize(("outer", "inner"), PAIRS)
-def test_the_run_goes_on_and_a_payment_after_it_is_in_doubt(rig, outer, inner):
+def test_the_run_continues_and_a_payment_after_it_is_in_doubt(rig, outer, inner):
     talk, buys = (TALK, outer, inner, "pays_last"), inner != "model"
     rig.kill_at(f"DO buy(tea) #{int(buys)}", *talk)
     rig.kill_at("pay", *talk)

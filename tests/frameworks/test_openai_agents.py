@@ -17,7 +17,7 @@ def test_a_program_behaves_as_it_does_alone(request, name):
 
 
 @pytest.mark.thorough
-def test_killed_in_each_call_a_turn_pays_for_each_once(rig):
+def test_a_kill_in_any_call_duplicates_no_payment(rig):
     text = "DO buy(tea) buy(milk) | cart() ask_research(prices) | refund(tea)"
     [reply] = rig.under_fire(CHAT, [text], {"guarded": True}, REPEAT, {})
     assert reply.startswith("did buy tea, did buy milk, desk/ann has milk and tea, You said: prices")
@@ -44,7 +44,7 @@ def test_an_agent_as_a_tool_with_an_approval_survives_a_kill_in_each_call(rig):
     assert rig.tool_calls() == {"buy tea": 1, "refund tea": 1}
 
 
-def test_the_model_is_told_of_a_tool_that_was_cut_off(rig):
+def test_the_model_is_told_of_an_interrupted_tool(rig):
     program = CHAT, ["DO buy(tea) buy(milk)"], {}, {"cut_off": "tell"}, {}
     rig.kill_at("buy tea", *program)
     assert rig.run(*program)[0].startswith(f"{UNKNOWN}, did buy milk")
@@ -62,7 +62,7 @@ def test_a_deploy_in_the_middle_of_a_turn_changes_prompt_and_tools_and_repeats_n
 
 
 @pytest.mark.parametrize("settles", [True, False])
-def test_a_tool_that_was_cut_off_is_in_doubt_until_it_is_settled_or_stopped(rig, settles):
+def test_a_tool_that_was_interrupted_is_in_doubt_until_it_is_settled_or_stopped(rig, settles):
     text = "DO buy(tea) | buy(milk)"
     rig.kill_at("buy milk", CHAT, [text], {}, {}, {})
     lines = rig.run("tests.frameworks.openai_agents_programs:decide", text, settles)

@@ -98,7 +98,7 @@ async def test_a_stream_that_breaks_begins_again(sdk, rig, hosting, api):
 
 
 @pytest.mark.parametrize(("api", "stream"), [("responses", True), ("chat", False)])
-async def test_a_400_is_an_answer_to_the_caller_and_a_429_is_tried_again(sdk, rig, hosting, api, stream):
+async def test_a_400_is_an_answer_to_the_caller_and_a_429_is_retried(sdk, rig, hosting, api, stream):
     async with hosting(sdk.desk(api), stream=stream) as host:
         with pytest.raises(Rejected) as refused:
             await host.call(ANN, Say("FAIL 400"))
@@ -109,7 +109,7 @@ async def test_a_400_is_an_answer_to_the_caller_and_a_429_is_tried_again(sdk, ri
     assert rig.model_calls("failed") == {"FAIL 400 #0": 1, "hello #0": 1}
 
 
-async def test_approvals_side_by_side_are_open_together_and_a_no_reaches_the_model(sdk, rig, hosting):
+async def test_approvals_in_parallel_are_open_together_and_a_no_reaches_the_model(sdk, rig, hosting):
     async with hosting(sdk.desk()) as host:
         reply = asyncio.create_task(host.call(ANN, Say("DO refund(tea) refund(milk)")))
         await until(lambda: len(host.questions()) == 2)
@@ -327,7 +327,7 @@ async def test_what_cannot_be_made_durable_is_refused_by_name(sdk, rig, tmp_path
 
 
 @pytest.mark.parametrize("file", ["agents.py", "agents/__init__.py"])
-def test_a_module_that_hides_the_sdk_is_named(tmp_path, file):
+def test_a_module_that_hides_the_sdk_is_reported(tmp_path, file):
     (tmp_path / file).parent.mkdir(exist_ok=True)
     (tmp_path / file).write_text("import cleancut.openai_agents")
     done = subprocess.run(
@@ -571,7 +571,7 @@ async def test_a_run_inside_a_tool_asks_its_approvals_unless_it_sees_to_them(sdk
 
 
 @pytest.mark.parametrize("text", ["DO slow()", "DO clerk(slow)", "DO delegate()"])
-async def test_a_step_in_doubt_is_no_error_of_a_tool(sdk, rig, tmp_path, text):
+async def test_a_step_in_doubt_is_not_an_error_of_a_tool(sdk, rig, tmp_path, text):
     errors, began = [], []
     taking = {"failure_error_function": lambda _, error: errors.append(error) or "failed"}
 

@@ -37,7 +37,7 @@ def test_pydantic_ais_suite_for_durable_engines_passes_whole(rig):
 
 
 @pytest.mark.thorough
-def test_killed_in_each_call_a_turn_pays_for_each_once(rig):
+def test_a_kill_in_any_call_duplicates_no_payment(rig):
     text = "DO buy(tea) buy(gin) shelf_look(a) ann_look(b) | pay(5) refund(milk) ask_research(prices)"
     reply, lines = rig.under_fire(P + "chat", text)
     assert rig.model_calls() == rig.model_calls("cut") == rounds(text, 3) | {"prices #0": 1}
@@ -64,7 +64,7 @@ def test_an_agent_inside_a_tool_takes_steps_of_its_own(rig, durability):
     assert rig.model_calls() == rounds("DO review(tea)", 2) | {"review tea #0": 1}
 
 
-def test_an_agent_inside_a_tool_needs_no_setting_and_its_usage_outlasts_a_crash(rig):
+def test_an_agent_inside_a_tool_needs_no_setting_and_its_usage_survives_a_crash(rig):
     text = "DO delegate(5) | used()"
     rig.kill_at("clerk DO pay(5) #1", P + "chat", text, None)
     rig.kill_at(f"{text} #1", P + "chat", text, None)
@@ -83,14 +83,14 @@ def test_an_agent_in_a_history_processor_is_recorded_and_a_change_in_place_is_ke
     assert rig.model.calls[-1].messages[0][1].startswith("You said: sum up")
 
 
-def test_what_tools_change_in_deps_outlasts_a_crash_and_the_message(rig):
+def test_what_tools_change_in_deps_survives_a_crash_and_the_message(rig):
     texts = ["DO buy(tea)", "DO buy(milk) | wrap_all()"]
     rig.kill_at(f"{texts[1]} #1", P + "answers", texts)
     assert "did wrap tea and milk" in rig.run(P + "answers", texts)[0][1]
 
 
 @pytest.mark.parametrize("blocking", [False, True])
-def test_in_a_handler_of_ones_own(rig, blocking):
+def test_an_agent_runs_in_a_custom_handler(rig, blocking):
     text = "DO buy(tea) pay(5) weigh(tea)"
     rig.kill_at(f"{text} #1", P + "own_handler", text, blocking)
     assert "did pay 5" in rig.run(P + "own_handler", text, blocking)
@@ -102,14 +102,14 @@ def test_outside_of_turns_the_capability_does_nothing(rig):
     assert rig.run(P + "outside_of_turns").startswith("did buy tea for ann, did look milk")
 
 
-def test_a_tool_that_was_cut_off_is_in_doubt_by_default_until_it_is_settled(rig):
+def test_a_tool_that_was_interrupted_is_in_doubt_by_default_until_it_is_settled(rig):
     rig.kill_at("buy tea for ann", P + "in_doubt", "DO buy(tea)")
     [(name, shown)], lines = rig.run(P + "in_doubt", "DO buy(tea)")
     assert ["result", "buy", "bought by hand"] in lines
     assert (name, "tea" in shown, rig.tool_calls()) == ("tool buy", True, {})
 
 
-def test_tools_of_an_mcp_server(rig):
+def test_mcp_tools_are_supported(rig):
     server = rig.start(P + "mcp_server")
     block_until(lambda: "/mcp\n" in server.output, "the MCP server listens")
     url, text = re.search(r"http://\S+/mcp", server.output)[0], "DO stock(tea) | stock(milk)"
@@ -190,7 +190,7 @@ def test_after_the_stop_button_the_model_knows_what_was_done(rig, text, during):
     assert lines[-3][2] == sent[-2]["content"] == last
 
 
-def test_what_no_retry_can_mend_is_rejected_and_the_conversation_goes_on(rig):
+def test_a_permanent_error_rejects_the_message_and_the_conversation_continues(rig):
     endless, stubborn = "DO ann_look(a) | ann_look(b) | ann_look(c)", "DO buy(gin) | buy(gin)"
     (refused, limit, retries, hello), lines = rig.run(P + "answers", ["FAIL 400", endless, stubborn, "hello"])
     assert (refused[0], rig.model_calls("failed")) == (400, {"FAIL 400 #0": 1})
@@ -231,7 +231,7 @@ def test_a_kill_in_the_second_model_of_a_fallback_model_does_not_ask_the_first_a
     assert [call.body["model"] for call in rig.model.calls] == ["first", "spare", "spare"]
 
 
-def test_in_a_handler_of_ones_own_a_refusal_is_the_clients_error_and_a_rejection(rig):
+def test_in_a_custom_handler_a_refusal_is_the_clients_error_and_a_rejection(rig):
     assert rig.run(P + "refused_in_own_handler") == [[400], 400]
 
 
@@ -270,7 +270,7 @@ def test_typed_outputs(rig):
     assert rig.run(P + "typed") == ["Ticket(what='tea')", "[Ticket(what='a')]", "'no stream'"]
 
 
-def test_wrong_arguments_are_refused_by_name(rig):
+def test_invalid_arguments_are_refused_by_name(rig):
     words = ["not object", "usage_limit=", "message_history=", "'again'", "give cut_off= to that"]
     assert [word in text for word, text in zip(words, rig.run(P + "refusals"), strict=True)] == [True] * 5
 

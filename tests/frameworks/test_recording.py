@@ -73,13 +73,13 @@ def test_tools_are_not_called_again_although_their_contexts_differ(rig):
     assert rig.tool_calls() == {"buy You": 1, "pay 5": 1}
 
 
-def test_a_tool_that_was_cut_off_is_in_doubt(rig):
+def test_a_tool_that_was_interrupted_is_in_doubt(rig):
     rig.kill_at("buy You", AT + "shopping", "Be brief.")
     assert "tool buy" in rig.run(AT + "shopping", "Be brief.")[0]
     assert not rig.tool_calls()
 
 
-def test_after_a_deploy_the_model_is_asked_anew_and_a_second_purchase_waits_for_a_person(rig):
+def test_after_a_deploy_the_model_is_asked_again_and_a_second_purchase_waits_for_a_person(rig):
     rig.model.script = lambda call: "tea" if call.messages[0][1] == "Be brief." else "coffee"
     rig.kill_at("pay 5", AT + "shopping", "Be brief.")
     process = rig.start(AT + "shopping", "Be kind.")
@@ -129,7 +129,7 @@ def test_only_requests_to_models_outside_of_steps_are_recorded_and_the_log_names
     assert "has not copied the context variables" in process.output
 
 
-def test_a_blocking_client_on_the_event_loop_is_refused_with_the_way_out(rig):
+def test_a_blocking_client_on_the_event_loop_is_refused_with_the_remedy(rig):
     process = rig.start(AT + "on_the_loop")
     assert process.result() == "failed"
     assert "await asyncio.to_thread" in process.output
@@ -137,7 +137,7 @@ def test_a_blocking_client_on_the_event_loop_is_refused_with_the_way_out(rig):
 
 
 @pytest.mark.parametrize("stream", [False, True])
-def test_the_real_clients_read_the_stand_in_in_all_formats(rig, stream):
+def test_real_clients_parse_the_fake_model_in_all_formats(rig, stream):
     rig.model.script = lambda call: [f"You said {call.said}", ("buy", {"what": "tea"}), ("pay", {})]
     rig.run(AT + "all_formats", stream)
     assert rig.model_calls() == {"hello #0": 3}
@@ -195,7 +195,7 @@ def test_times_and_ids_do_not_change_the_shape(one, other):
         ("a1" * 200, "a2" * 200),
     ],
 )
-def test_numbers_and_names_do(one, other):
+def test_numbers_and_names_change_the_shape(one, other):
     assert shape(one) != shape(other)
 
 

@@ -5,7 +5,7 @@ from cleancut.adapters import UNKNOWN
 CHAT = "tests.frameworks.shared_programs:chat"
 
 
-def test_killed_in_each_call_a_turn_pays_for_each_once(rig):
+def test_a_kill_in_any_call_duplicates_no_payment(rig):
     text = "DO buy(tea) buy(milk) | ask_research(prices)"
     reply = rig.under_fire(CHAT, text, {"buy": "repeat"})
     assert reply.startswith("did buy tea, did buy milk, You said: prices")
@@ -13,7 +13,7 @@ def test_killed_in_each_call_a_turn_pays_for_each_once(rig):
     assert rig.tool_calls() == rig.tool_calls("cut") == {"buy tea": 1, "buy milk": 1}
 
 
-def test_the_model_is_told_of_a_tool_that_was_cut_off(rig):
+def test_the_model_is_told_of_an_interrupted_tool(rig):
     rig.kill_at("buy tea", CHAT, "DO buy(tea) buy(milk)", "tell")
     assert rig.run(CHAT, "DO buy(tea) buy(milk)", "tell").startswith(f"{UNKNOWN}, did buy milk")
     assert rig.tool_calls() == {"buy milk": 1}

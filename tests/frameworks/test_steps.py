@@ -76,7 +76,7 @@ def error_with(status):
         ([KeyError("a bug")], 1, "failed"),
     ],
 )
-async def test_only_an_outage_of_a_model_is_tried_again(tmp_path, in_thread, errors, calls, end):
+async def test_only_an_outage_of_a_model_is_retried(tmp_path, in_thread, errors, calls, end):
     made = []
 
     def request():

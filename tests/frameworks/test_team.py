@@ -87,7 +87,7 @@ def order(stack, team):
     return pool.submit(team.client.call, "desk/ann", "party", token="1", timeout=500)
 
 
-def test_killed_in_each_call_the_team_makes_only_that_call_again(rig, stack):
+def test_a_kill_in_any_call_of_the_team_repeats_only_that_call(rig, stack):
     """With durability ``epoch`` each kill takes all three back, so the callers that wait run again, too."""
     team = Team(rig, stack, "shop", "epoch")
     team.begin()
@@ -113,7 +113,7 @@ def test_killed_in_each_call_the_team_makes_only_that_call_again(rig, stack):
 
 
 @pytest.mark.thorough
-def test_an_epoch_of_the_whole_team_is_looked_into_gone_back_to_and_forked(rig, stack):
+def test_a_team_epoch_can_be_inspected_restored_and_forked(rig, stack):
     team = Team(rig, stack, "shop", "turn")
     team.begin()
     rig.hold("note #0")

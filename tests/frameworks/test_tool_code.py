@@ -12,7 +12,7 @@ from pydantic import AfterValidator, BaseModel, Field, PrivateAttr, create_model
 from cleancut.adapters.tool_code import read
 
 
-def test_each_tool_is_read_up_to_its_first_act():
+def test_tool_code_is_analyzed_up_to_its_first_side_effect():
     from tests.frameworks.read_tools import wrong_readings
 
     assert wrong_readings() == []
@@ -27,7 +27,7 @@ def test_a_file_that_has_changed_since_its_import_says_nothing(tmp_path):
     assert not read(runpy.run_path(str(file))["tool"]).act
 
 
-def test_a_function_that_calls_itself_is_not_read_for_ever():
+def test_a_function_that_calls_itself_is_not_read_forever():
     def tool(q):
         return tool(q) + tool(q)
 

@@ -91,7 +91,7 @@ class Research:
 
 
 @pytest.mark.parametrize("blocking", [False, True])
-async def test_a_run_inside_a_tool_goes_on_after_a_restart(tmp_path, blocking):
+async def test_a_run_inside_a_tool_continues_after_a_restart(tmp_path, blocking):
     tool = Research(blocking=blocking)
     token = await tool.cut(tmp_path / "team")
     async with desk(tmp_path / "team", tool.turn) as (host, reply):
@@ -141,7 +141,7 @@ async def test_a_rule_that_is_given_holds_for_a_tool_with_a_run(tmp_path, caplog
         await in_doubt(host, caplog)
 
 
-async def test_an_outage_of_the_model_inside_a_tool_is_no_failure_of_the_tool(tmp_path):
+async def test_an_outage_of_the_model_inside_a_tool_is_not_a_failure_of_the_tool(tmp_path):
     made = []
 
     async def request():
@@ -177,7 +177,7 @@ async def test_a_tool_with_other_steps_than_a_run_is_in_doubt(tmp_path, caplog):
     assert len(calls) == 1
 
 
-async def test_what_a_tool_has_left_running_goes_on_without_steps(tmp_path):
+async def test_work_that_outlives_its_tool_continues_without_steps(tmp_path):
     ended = asyncio.Event()
 
     async def later():
@@ -205,7 +205,7 @@ def test_a_harmless_tool_is_repeated_unless_a_rule_is_given():
     assert [ToolRules(each).of("a", harmless=True) for each in given] == ["repeat", "repeat", "doubt", "tell"]
 
 
-async def test_an_approval_has_its_reason_and_a_refusal_has_the_persons(tmp_path):
+async def test_approvals_and_refusals_carry_their_reasons(tmp_path):
     async def turn():
         return await approval("write", "call-1", {"text": "ü" * 99_000}, reason="it is large") == Approval(False, "no")
 

@@ -29,7 +29,7 @@ def test_a_killed_command_takes_effect_once_in_the_folder_of_its_conversation(ri
     assert rig.tool_calls() == {"note a": 1, "note b": 1, "note c": 1}
 
 
-def test_the_file_tools_of_deepagents_go_on_after_a_kill(rig):
+def test_the_file_tools_of_deepagents_continue_after_a_kill(rig):
     edit = call("edit_file", file_path="/a", old_string="tea", new_string="tea and milk")
     texts = {"ann": f"DO {call('write_file', file_path='/a', content='tea')} | {edit}"}
     for label in ("write", "edit"):
@@ -39,7 +39,7 @@ def test_the_file_tools_of_deepagents_go_on_after_a_kill(rig):
 
 
 @pytest.mark.skipif(not Path("/proc/self").exists(), reason="needs /proc")
-def test_a_shell_that_outlives_its_killed_parent_is_ended_before_the_files_are_put_back(rig):
+def test_a_shell_that_outlives_its_killed_parent_is_ended_before_the_files_are_restored(rig):
     mark, script = rig.folder / "mark", rig.folder / "script"
     script.write_text(f"""echo one >> notes
         test -e {mark} || for i in $(seq 1000); do echo late >> notes; echo $$ >> {mark}; sleep 0.03; done

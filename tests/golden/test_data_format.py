@@ -33,7 +33,7 @@ def contents(folder):
     return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
 
 
-async def test_a_start_raises_it_unless_it_is_refused(own):
+async def test_a_successful_start_upgrades_the_data_format(own):
     folder = own.parents[1]
     with socket.create_server(("127.0.0.1", 0)) as taken, pytest.raises(ConfigError, match="http"):
         await run(folder, http=f"127.0.0.1:{taken.getsockname()[1]}")

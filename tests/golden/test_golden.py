@@ -87,7 +87,7 @@ def test_an_archive_stays_genuine_and_is_made_with_the_same_bytes(name):
         restored(Archive(file, name), Buyer)
 
 
-def test_the_page_is_enough_to_get_from_a_signature_to_a_value():
+def test_the_format_page_suffices_to_verify_and_decode_a_value():
     root, decode = HERE / "format-2/test", msgspec.msgpack.decode
     document = json.loads((root / f"epochs/{2:020}.json").read_bytes())
     signature = base64.b64decode(document.pop("ed25519"))
@@ -116,7 +116,7 @@ def test_the_page_is_enough_to_get_from_a_signature_to_a_value():
     assert decode(data[offset : offset + stored]) == [[1, {"number": 1, "price": "2.50"}]]
 
 
-def test_the_page_is_enough_to_decrypt():
+def test_the_format_page_suffices_to_decrypt():
     path = min((HERE / "encrypted/test/snapshots").iterdir())
     data, name = path.read_bytes(), f"snapshots/{path.name}"
     cipher = AESGCM(blake3(data[:48] + name.encode(), key=KEY).digest())

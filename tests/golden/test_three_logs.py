@@ -46,7 +46,7 @@ def records(own, parts=PartName):
     return found
 
 
-async def test_it_goes_on_with_its_tokens_its_turns_and_its_step_in_doubt(own):
+async def test_migration_keeps_tokens_turns_and_a_step_in_doubt(own):
     before = folder_reader.effects_page(own), folder_reader.history_document(own, "till/a")
     (doubt,) = folder_reader.effects_page(own, in_doubt=True)["effects"]
     assert [len(before[0]["effects"]), len(before[1]["turns"])] == [4, 2]

@@ -39,7 +39,7 @@ def test_every_snapshot_of_the_algorithm_is_reachable_and_most_have_messages_in_
 
 
 @pytest.mark.parametrize("bug", TokenWorld.BUGS)
-def test_a_planted_bug_is_found_in_more_than_a_third_of_the_runs(bug):
+def test_a_mutant_is_found_in_more_than_a_third_of_the_runs(bug):
     verdicts = [TokenWorld(seed, participants=2 + seed % 4, bug=bug).run() for seed in range(SEEDS)]
     assert sum(verdict is not None for verdict in verdicts) > SEEDS // 3
 
@@ -56,7 +56,7 @@ def test_an_orphan_makes_the_prefix_impossible():
     assert "b receives (1, 1) on a->b, whose head is nothing" in str(verdict)
 
 
-def test_a_state_that_was_not_recorded_at_the_cut_is_named():
+def test_a_state_that_was_not_recorded_at_the_cut_is_reported():
     verdict = judge(cut=replace(CUT, states={"a": 2, "b": 5}))
     assert verdict is not None
     assert verdict.fault is Fault.STATES
@@ -64,7 +64,7 @@ def test_a_state_that_was_not_recorded_at_the_cut_is_named():
 
 
 @pytest.mark.parametrize("recorded", [[], [(1, 1), (2, 2)], [(2, 2)], [(1, 1), (1, 1)]])
-def test_a_channel_state_that_lacks_or_adds_a_message_is_named(recorded):
+def test_a_channel_state_that_lacks_or_adds_a_message_is_reported(recorded):
     verdict = judge(cut=replace(CUT, channels={AB: recorded}))
     assert verdict is not None
     assert verdict.fault is Fault.CHANNELS
@@ -77,7 +77,7 @@ def test_a_swap_after_the_cut_makes_the_suffix_impossible():
     assert verdict.fault is Fault.SUFFIX
 
 
-def test_a_run_that_ends_elsewhere_is_named():
+def test_a_run_that_ends_elsewhere_is_reported():
     verdict = judge(final={"a": 2, "b": 7})
     assert verdict is not None
     assert verdict.fault is Fault.FINAL
@@ -103,7 +103,7 @@ def test_what_was_in_flight_before_the_first_event_is_received_first():
         (replace(SENT_1, kind=Kind.LOCAL), "is local"),
     ],
 )
-def test_what_is_no_history_is_refused(event, words):
+def test_an_invalid_history_is_refused(event, words):
     with pytest.raises(ValueError, match=words):
         judge(history=[event])
 

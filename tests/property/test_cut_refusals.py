@@ -13,7 +13,7 @@ from tests.property.snapshot_schedules import Schedule, play, schedules
 
 @settings(max_examples=150)
 @given(schedules(), st.data())
-def test_one_changed_count_or_digest_is_refused_and_its_channel_is_named(schedule: Schedule, data):
+def test_one_changed_count_or_digest_is_refused_and_its_channel_is_reported(schedule: Schedule, data):
     world = play(schedule)
     snapshots = world.snapshots(1)
     assert check_cut(world.topology, snapshots) is None

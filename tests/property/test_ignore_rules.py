@@ -22,7 +22,7 @@ PATTERNS = r"""
 PATTERNS += ["e\\ ", "e ", "a.log  ", " a.log", "a.log\t"]
 
 
-def test_drawn_nested_files_leave_out_what_git_leaves_out(tmp_path):
+def test_generated_nested_files_leave_out_what_git_leaves_out(tmp_path):
     git = [program("git"), "-C", str(tmp_path)]
     subprocess.run([*git, "init", "-q"], check=True)
     places = ["".join(path) for depth in range(3) for path in itertools.product(["a/", "b/"], repeat=depth)]

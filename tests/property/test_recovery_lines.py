@@ -111,7 +111,7 @@ class History:
 @given(st.sampled_from([Uncoordinated, Bcs, Hmnr]), MOVES)
 @example(Uncoordinated, DOMINO)
 @settings(max_examples=150, deadline=None)
-def test_the_line_is_the_newest_of_all_consistent_ones_and_what_crosses_it_comes_once(strategy, moves):
+def test_the_recovery_line_is_the_newest_consistent_one_and_crossing_messages_arrive_once(strategy, moves):
     history = History(strategy, moves)
     for failed in ALL:
         lines = history.consistent_lines(failed)

@@ -31,7 +31,7 @@ def judge(seeds: range, runs: int) -> None:
 
 @pytest.mark.thorough(but=["turn-0"])
 @pytest.mark.parametrize(("durability", "first"), [("turn", 0), ("epoch", 100)])
-async def test_after_orderly_ends(tmp_path, durability, first):
+async def test_replay_is_deterministic_after_graceful_shutdowns(tmp_path, durability, first):
     seeds = range(FIRST + first, FIRST + first + COUNT)
     for runs in (1, 2, 3):
         async with participant(tmp_path, durability) as team:
@@ -40,7 +40,7 @@ async def test_after_orderly_ends(tmp_path, durability, first):
     judge(seeds, 3)
 
 
-async def test_after_a_failed_attempt(tmp_path, monkeypatch):
+async def test_replay_is_deterministic_after_a_failed_attempt(tmp_path, monkeypatch):
     monkeypatch.setattr(Outside, "fails_once", True)
     seeds = range(FIRST + 200, FIRST + 200 + COUNT)
     async with participant(tmp_path, "turn") as team:
@@ -66,5 +66,5 @@ async def killed_and_started_again(folder: Path, durability: str, seeds: range, 
 
 @pytest.mark.thorough(but=["turn-300"])
 @pytest.mark.parametrize(("durability", "first"), [("turn", 300), ("epoch", 400)])
-async def test_after_a_kill(tmp_path, durability, first):
+async def test_replay_is_deterministic_after_a_kill(tmp_path, durability, first):
     await killed_and_started_again(tmp_path, durability, range(FIRST + first, FIRST + first + COUNT))

@@ -27,7 +27,7 @@ STEPS = st.one_of(
 
 @settings(max_examples=150, deadline=None)
 @given(st.lists(STEPS, max_size=40))
-def test_a_name_is_what_was_said_last_and_its_epoch_stays(steps):
+def test_a_savepoint_name_follows_its_last_update_and_retains_its_epoch(steps):
     """With a history of two ended epochs, so that much is forgotten."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("coordinator.ledger.epochs.EPOCH_HISTORY_MAX", 2)

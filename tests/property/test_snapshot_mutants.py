@@ -282,7 +282,7 @@ MUTANTS = [
 DRIVERS = [MarkerOvertakes, RecordsLate, MarkersLate]
 
 
-def test_the_machine_itself_is_refused_by_none_of_the_judges():
+def test_the_correct_machine_passes_all_oracles():
     assert not recorded_schedules_refuse(SnapshotMachine)
     assert not oracle_refuses(SnapshotMachine)
     assert not oracle_refuses(SnapshotMachine, RepeatingWorld)

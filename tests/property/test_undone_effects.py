@@ -213,7 +213,7 @@ def worlds(draw: st.DrawFn) -> tuple[list[Part], list[Life]]:
 
 @settings(max_examples=300, deadline=None)
 @given(worlds())
-def test_as_many_are_done_as_the_last_history_asks_for(world: tuple[list[Part], list[Life]]) -> None:
+def test_the_number_of_effects_matches_the_final_history(world: tuple[list[Part], list[Life]]) -> None:
     parts, lives = world
     agent = Agent()
     for number, life in enumerate(lives, 1):

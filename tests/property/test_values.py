@@ -198,7 +198,7 @@ def test_a_value_of_another_type_comes_back_as_it_was_or_is_refused(schema, odd)
 
 @settings(max_examples=300, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(st.sampled_from(SCHEMAS), FITTING)
-def test_a_value_of_one_type_is_none_of_another_in_silence(schema, other):
+def test_a_value_never_silently_changes_type(schema, other):
     refused_or_the_same(schema, other[1])
 
 

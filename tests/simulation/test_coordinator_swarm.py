@@ -124,7 +124,7 @@ def play(seed: int) -> World:
 @pytest.mark.thorough(but=["0", "1", "2", "3", "4", "5"])
 @pytest.mark.simulation
 @pytest.mark.parametrize("seed", SEEDS)
-def test_epochs_go_on_after_any_trouble(seed):
+def test_epochs_continue_after_any_trouble(seed):
     world = play(seed)
     committed = world.ledger.state.committed_count
     world.run(5)

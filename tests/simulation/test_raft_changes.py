@@ -202,7 +202,7 @@ STORIES = {
 
 
 @pytest.mark.parametrize("story", STORIES)
-def test_a_story_ends_well_and_only_with_its_rule(story, monkeypatch):
+def test_each_scenario_passes_only_with_its_rule_enabled(story, monkeypatch):
     story()
     monkeypatch.setattr(*STORIES[story])
     with pytest.raises(AssertionError) as failure:
@@ -217,7 +217,7 @@ def test_random_schedules_find_a_newcomer_that_counts_too_early(monkeypatch):
     assert any("counts before it has caught up" in text for text in found)
 
 
-def test_changes_that_make_no_sense_are_refused():
+def test_changes_that_are_invalid_are_refused():
     with group(1) as world:
         assert world.change("c1", "c1", add=False) == "last-coordinator"
         change(world, "c2", add=True)

@@ -176,7 +176,7 @@ PLANTED = {
 
 @pytest.mark.thorough(but=["the end of a run is not recorded", "Retry-After is not read"])
 @pytest.mark.parametrize("bug", PLANTED)
-def test_a_planted_bug_is_found(monkeypatch, bug):
+def test_a_mutant_is_found(monkeypatch, bug):
     *patch, crashes, finding = PLANTED[bug]
     monkeypatch.setattr(*patch)
     with pytest.raises(AssertionError, match=finding):

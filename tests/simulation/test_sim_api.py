@@ -13,7 +13,7 @@ from simulations.world.violations import Violation
 pytestmark = pytest.mark.simulation
 
 
-def test_calls_and_streams_take_both_ways_over_connections_that_break_and_do_so_in_each_run_alike():
+def test_calls_and_streams_use_both_routes_deterministically_over_failing_connections():
     connector, world = aiohttp.TCPConnector, drawn(840)
     world.options.api = world.options.listens = True
     outcome = run(world)
@@ -25,7 +25,7 @@ def test_calls_and_streams_take_both_ways_over_connections_that_break_and_do_so_
 
 
 @pytest.mark.parametrize("last", [[7, 0], [7, 2], [8, 1]], ids=["again", "after a gap", "of another run"])
-def test_the_judge_of_streams_takes_such_an_item_only_if_the_listener_was_told(last):
+def test_the_stream_oracle_accepts_an_irregular_item_only_if_the_listener_was_notified(last):
     told, untold = Heard("told"), Heard("untold")
     for item in ([7, 0], Restarted(), Missed(2), last):
         told.got(item)

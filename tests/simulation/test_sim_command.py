@@ -96,7 +96,7 @@ def test_the_help_of_all_names_each_command_and_the_exit_codes(cli):
     assert all(f" {name} " in text for name in simulate.commands)
 
 
-def test_the_worst_kind_counts():
+def test_the_most_severe_finding_sets_the_exit_code():
     assert [exit_of(kinds) for kinds in (set(), {"liveness"}, {"liveness", "safety"}, {"safety", "crash"})] == [
         0,
         1,
@@ -105,7 +105,7 @@ def test_the_worst_kind_counts():
     ]
 
 
-def test_a_bug_of_the_simulator_itself_is_no_finding(cli, monkeypatch):
+def test_a_bug_of_the_simulator_itself_is_not_a_finding(cli, monkeypatch):
     def broken(options, kinds):
         raise ZeroDivisionError("a bug")
 
@@ -119,7 +119,7 @@ def test_a_bug_of_the_simulator_itself_is_no_finding(cli, monkeypatch):
 # ----------------------------------------------------------------------------------------------------------------
 
 
-def test_what_was_saved_is_the_same_run_and_knows_its_build_and_its_events(cli, tmp_path):
+def test_a_saved_run_replays_identically_and_records_its_build_and_events(cli, tmp_path):
     path = tmp_path / "saved.json"
     code, out, _ = cli("run", *QUICK, "--save", path)
     assert code == 0
@@ -155,7 +155,7 @@ def test_a_file_of_another_build_is_run_with_a_warning(cli, file, tmp_path):
 
 
 @pytest.mark.parametrize("name", ["replay", "shrink", "explain"])
-def test_a_file_that_is_not_there_is_not_found(cli, tmp_path, name):
+def test_a_file_that_does_not_exist_is_not_found(cli, tmp_path, name):
     code, _, err = cli(name, tmp_path / "nowhere.json")
     assert code == 3
     assert "nowhere.json: there is no such file" in err
@@ -201,7 +201,7 @@ WRONG = {
 
 
 @pytest.mark.parametrize("what", list(WRONG))
-def test_a_file_that_is_no_run_is_wrong_usage_and_says_why(cli, tmp_path, what):
+def test_a_file_that_is_no_run_is_a_usage_error_and_says_why(cli, tmp_path, what):
     data, sentence = WRONG[what]
     path = tmp_path / "wrong.json"
     path.write_bytes(data)
@@ -214,7 +214,7 @@ def test_a_file_that_is_no_run_is_wrong_usage_and_says_why(cli, tmp_path, what):
         assert len(err) < 3000
 
 
-def test_a_folder_or_an_endless_file_is_wrong_usage(cli, tmp_path):
+def test_a_folder_or_an_endless_file_is_a_usage_error(cli, tmp_path):
     code, _, err = cli("replay", tmp_path)
     assert code == 2
     assert "is a folder" in err
@@ -237,7 +237,7 @@ def test_a_folder_or_an_endless_file_is_wrong_usage(cli, tmp_path):
         ([], "Missing option '--seed'"),
     ],
 )
-def test_a_run_that_there_cannot_be_is_wrong_usage(cli, arguments, sentence):
+def test_an_impossible_run_is_a_usage_error(cli, arguments, sentence):
     code, _, err = cli("run", *arguments)
     assert code == 2
     assert sentence in err
@@ -245,7 +245,7 @@ def test_a_run_that_there_cannot_be_is_wrong_usage(cli, arguments, sentence):
 
 
 @pytest.mark.parametrize("option", ["--trace", "--save"])
-def test_a_place_that_cannot_be_written_is_wrong_usage(cli, tmp_path, option):
+def test_a_place_that_cannot_be_written_is_a_usage_error(cli, tmp_path, option):
     code, _, err = cli("run", *QUICK, option, tmp_path / "no" / "such" / "folder.txt")
     assert code == 2
     assert "No such file or directory" in err
@@ -255,7 +255,7 @@ def test_a_place_that_cannot_be_written_is_wrong_usage(cli, tmp_path, option):
 # ------------------------------------------------------------------------------------------------------------
 
 
-def test_a_run_that_does_not_fail_cannot_be_made_smaller(cli, file):
+def test_a_passing_run_cannot_be_shrunk(cli, file):
     code, _, err = cli("shrink", file)
     assert code == 6
     assert "does not fail: there is nothing to shrink" in err

@@ -46,7 +46,7 @@ def hangs_at(point: str, *, mutant: str = "", **options: object) -> Run:
     return Run(options=Options(mutant=mutant, **given), faults=stuck)
 
 
-def test_a_manifest_whose_put_hangs_for_ever_is_written_by_another_attempt():
+def test_a_manifest_whose_put_hangs_forever_is_written_by_another_attempt():
     assert 2 * Limits(Options(seed=8)).store_seconds < 60, "a seed whose leader is not that patient"
     outcome = run(hangs_at("seal.applied"))
     assert outcome.ok, outcome.text
@@ -89,7 +89,7 @@ def test_whoever_breaks_the_rules_of_the_control_connection_loses_it_and_harms_n
     assert {"hub.handshake", "hub.malformed", "hub.foreign_session", "hub.refused"} <= outcome.probes.keys()
 
 
-def test_a_participant_that_takes_no_orders_loses_its_connection_and_comes_back():
+def test_a_participant_that_reads_no_commands_loses_its_connection_and_comes_back():
     """It is stopped while an operator starts and aborts epochs; what waits for it is bounded (`WAITING_BYTES_MAX`)."""
     options = Options(seed=4, nodes=2, coordinators=1, faults_ns=8 * SECOND, deadline_ns=8 * SECOND)
     limits = Limits(options)

@@ -11,7 +11,7 @@ from simulations.world.trace import Trace
 pytestmark = pytest.mark.simulation
 
 
-def test_plain_seeds_draw_each_edge():
+def test_ordinary_seeds_generate_each_edge():
     worlds = [drawn(seed).options for seed in range(60)]
     assert any(each.sealed for each in worlds)
     assert any(each.reader for each in worlds)

@@ -78,13 +78,13 @@ def test_agents_of_those_that_never_come_back_are_taken_by_the_others():
 
 
 @pytest.mark.thorough
-def test_what_was_taken_on_six_goes_on_on_two():
+def test_a_snapshot_of_six_hosts_continues_on_two():
     probes = carried_out(world(3, fault("gone", 4.0), nodes=6, workload="pipeline"))
     assert probes["restore.elsewhere"]
 
 
 @pytest.mark.thorough
-def test_what_was_taken_on_six_goes_on_on_twelve():
+def test_a_snapshot_of_six_hosts_continues_on_twelve():
     probes = carried_out(world(4, fault("grow", 3.0), nodes=6, spares=6))
     assert probes["operator.spread"]
     assert probes["restore.elsewhere"]
@@ -110,14 +110,14 @@ def test_agents_are_given_up_only_because_an_operator_says_so(workload):
     assert probes["restore.dropped"]
 
 
-def test_what_cannot_be_is_refused_by_name_and_changes_nothing():
+def test_an_impossible_request_is_refused_and_changes_nothing():
     wrong = [fault("wrong-restore", 2.0 + kind, rate=kind) for kind in range(5)]
     probes = carried_out(world(8, *wrong))
     assert probes["operator.refused_by_name"]
     assert "rollback.applied" not in probes
 
 
-def test_a_damaged_newest_epoch_is_passed_over_only_when_an_operator_names_an_older_one():
+def test_a_damaged_newest_epoch_is_skipped_only_when_an_operator_names_an_older_one():
     probes = carried_out(world(3, fault("epoch-spoilt", 5.0, "p1"), refuse=True))
     assert probes["restore.named_for_refusal"]
 

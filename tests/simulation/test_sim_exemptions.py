@@ -89,7 +89,7 @@ def test_a_participant_that_has_left_excuses_only_its_own_agents():
         ("share write see power", False),
     ],
 )
-def test_a_result_may_change_only_if_it_never_became_durable_and_nothing_outside_rests_on_it(events, may_change):
+def test_a_result_may_change_only_if_it_never_became_durable_and_nothing_outside_depends_on_it(events, may_change):
     trace, disk = Trace(), LocalDisk("p1", stream(0, "disk"), lambda *_: None)
     options = SimpleNamespace(seed=0, turns=True, elsewhere=False, database=False)
     world, folder, log = World(trace, steps_max=100), SimulatedFolder(disk), disk.files(LOG_NAME)

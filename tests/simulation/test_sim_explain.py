@@ -129,7 +129,7 @@ def test_a_message_is_put_before_it_is_delivered_and_a_marker_before_it_is_taken
     assert all(marker.arrived is not None and marker.put < marker.arrived for marker in recorder.markers.values())
 
 
-def test_the_same_run_is_the_same_picture_to_the_byte(tmp_path):
+def test_the_same_run_gives_a_byte_identical_diagram(tmp_path):
     file = saved(tmp_path, small_run(faults=[Fault(kind="pause", at_ns=900 * MS, for_ns=200 * MS, who="p2")]))
     pictures = []
     for name in ("one.svg", "two.svg"):
@@ -253,7 +253,7 @@ def test_a_file_that_is_no_run_is_refused_by_name(tmp_path, content):
         (["--seed", "1"], "not both"),
     ],
 )
-def test_what_cannot_be_shown_is_said(tmp_path, arguments, words):
+def test_what_cannot_be_shown_is_reported(tmp_path, arguments, words):
     file = saved(tmp_path, small_run(faults_ns=SECOND))
     result = CliRunner().invoke(reading_as_settings(simulate), ["explain", str(file), *arguments])
     assert result.exit_code == 2

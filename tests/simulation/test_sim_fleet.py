@@ -56,7 +56,7 @@ def test_a_run_fails_if_the_end_of_a_step_that_nobody_has_settled_ends_a_host(mo
     assert "nobody has settled it" in outcome.text
 
 
-def test_logs_of_hosts_that_have_gone_are_deleted_and_a_run_fails_if_others_are(monkeypatch):
+def test_only_logs_of_departed_hosts_are_deleted(monkeypatch):
     deleted, delete = [], tables._OF_CLUSTERS[gone_logs._DELETE]
 
     def noting_too_early(self, life, take_over=DatabaseFolder.take_over):

@@ -73,6 +73,6 @@ def test_a_missing_answer_is_named_and_no_test_is_written(futures, monkeypatch):
 
 @pytest.mark.thorough
 @pytest.mark.timeout(600)
-def test_leaps_break_no_promise_under_failures_and_leave_nothing_out(futures):
+def test_time_skips_break_no_invariant_and_omit_nothing(futures):
     code, said = futures("--seeds 0..39", message=app.Pay(7200.0))
     assert (code, "never occurred" in said) == (0, False), said

@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 
 
 @pytest.mark.thorough
-def test_handlers_go_on_from_their_last_commit_in_every_kind_of_world():
+def test_handlers_continue_from_their_last_commit_in_every_kind_of_world():
     reached, worlds = Counter(), set()
     for seed in range(14):
         what = drawn(seed, workload="long-turns")

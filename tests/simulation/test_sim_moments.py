@@ -50,7 +50,7 @@ def moment():
     return asyncio.run(record())
 
 
-def test_turns_calls_timers_and_sleepers_go_on_under_failures_and_no_step_is_done(moment):
+def test_turns_calls_timers_and_sleepers_continue_under_failures_and_no_step_is_done(moment):
     def all_is_noted(cut):
         notes = [sorted(cut.state(f"diary/{name}")["notes"].values()) for name in ("ann", "bob")]
         return notes == [["bought", "reminded", KEY], ["asleep"]]
@@ -64,7 +64,7 @@ def test_turns_calls_timers_and_sleepers_go_on_under_failures_and_no_step_is_don
     assert not WORLD
 
 
-def test_what_is_lacking_is_named(moment):
+def test_what_is_lacking_is_reported(moment):
     calm = {"begin": moment, "seeds": [2], "faults": []}
     with pytest.raises(ConfigError, match=r"no stand-in: charge \(of buyer/main\)\."):
         simulate(shop.agents, **calm)
@@ -79,7 +79,7 @@ def test_what_is_lacking_is_named(moment):
     assert not WORLD
 
 
-async def test_a_cluster_goes_on_at_the_moment_and_writes_to_no_real_sink(moment, tmp_path):
+async def test_a_cluster_continues_at_the_moment_and_writes_to_no_real_sink(moment, tmp_path):
     sinks = [FileSink("receipts", tmp_path / "receipts.jsonl")]
     async with Cluster.at(moment, *shop.agents, stand_ins={shop.charge: "pretended 500"}, sinks=sinks) as cluster:
         assert abs(cluster.clock.wall() / 1e9 - moment.time.timestamp()) < 60
@@ -186,7 +186,7 @@ def test_a_step_runs_itself_if_told_and_a_turn_that_outlasts_the_failures_is_jud
 
 
 @pytest.mark.parametrize(("name", "said"), [("shared", "Redis"), ("postgresql:7", "PostgreSQL")])
-async def test_a_ledger_that_is_not_read_is_named(name, said, monkeypatch):
+async def test_a_ledger_that_is_not_read_is_reported(name, said, monkeypatch):
     monkeypatch.setattr(MemoryEffects, "ledger_name", name, raising=False)
 
     async def go_on():
@@ -266,7 +266,7 @@ def test_a_class_says_what_else_is_secret(moment):
     assert "lamp" not in contents(redacted(moment, [Careful])[0])
 
 
-def test_the_command_writes_a_test_that_fails_until_the_code_is_mended(moment, tmp_path, monkeypatch):
+def test_the_command_writes_a_test_that_fails_until_the_code_is_fixed(moment, tmp_path, monkeypatch):
     moment.save("night.cleancut")
     words = (
         f"from night.cleancut --app {shop.__name__} --rules {shop.__name__}:never_bought --seeds 2..9 --faults crash"

@@ -34,12 +34,12 @@ mixed world.
 
 @pytest.mark.thorough(but=sorted(IN_CI))
 @pytest.mark.parametrize("name", MUTANTS)
-def test_a_planted_bug_is_caught_by_the_oracle_that_is_there_for_it(name):
+def test_a_mutant_is_caught_by_the_oracle_that_is_there_for_it(name):
     caught = search(name, KNOWN[name].seed if name in KNOWN else 0, SEEDS)
     assert caught, f"{name}: {MUTANTS[name].what}: not caught as {MEANT_FOR.get(name)} within {SEEDS} seeds"
 
 
-def test_ci_plants_a_bug_for_each_oracle():
+def test_ci_runs_a_mutant_for_each_oracle():
     assert {KNOWN[name].by for name in IN_CI} == {caught.by for caught in KNOWN.values()}
 
 
@@ -65,13 +65,13 @@ def test_a_patcher_puts_back_what_it_replaced_twice():
 
 
 @pytest.mark.parametrize("name", sorted(MUTANTS))
-def test_a_planted_bug_takes_the_calls_of_what_it_replaces(name):
+def test_a_mutant_takes_the_calls_of_what_it_replaces(name):
     """Else it is caught by its own TypeError, and says nothing of the oracles."""
     with planted(name):
         pass  # The patcher raises TypeError if a replacement's signature is incompatible.
 
 
-def test_a_planted_bug_that_does_not_take_the_calls_is_named():
+def test_a_mutant_that_does_not_take_the_calls_is_reported():
     class Thing:
         def ack(self, through, *, now, slow=False): ...
 
@@ -82,12 +82,12 @@ def test_a_planted_bug_that_does_not_take_the_calls_is_named():
     Patcher().method(Thing, "ack", lambda _: lambda *args, **more: 0)
 
 
-def test_the_table_has_each_planted_bug_with_an_oracle_that_is_there_for_it():
+def test_the_table_has_each_mutant_with_an_oracle_that_is_there_for_it():
     assert KNOWN.keys() == MUTANTS.keys() == MEANT_FOR.keys()
     assert [name for name, caught in KNOWN.items() if caught.by not in MEANT_FOR[name].split()] == []
 
 
-def test_a_search_begins_at_the_known_seed_and_passes_over_failures_of_other_oracles(monkeypatch):
+def test_a_search_begins_at_the_known_seed_and_skips_failures_of_other_oracles(monkeypatch):
     tried = []
 
     def run_seed(seed, mutant):

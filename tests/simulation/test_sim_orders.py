@@ -44,7 +44,7 @@ def test_orders_are_charged_once_under_the_faults_of_a_seed(seed):
     assert outcome.ok, f"{outcome.kind} {outcome.invariant}: {outcome.text}"
 
 
-def test_everything_of_the_outside_is_reached_and_comes_back():
+def test_all_external_interactions_are_exercised_and_recover():
     outcome = run(world(2, crash(2.5), crash(3.8, "p2"), crash(5.0)))
     assert outcome.ok, f"{outcome.kind} {outcome.invariant}: {outcome.text}"
     for probe in ("effect.recorded", "question.taken", "output.after_deliver", "input.acknowledged"):
@@ -53,7 +53,7 @@ def test_everything_of_the_outside_is_reached_and_comes_back():
 
 @pytest.mark.thorough(but=["log.after_sync", "input.durable", "effect.called"])
 @pytest.mark.parametrize("point", OUTSIDE_POINTS)
-def test_who_dies_at_this_point_of_a_step_an_output_or_an_input_does_nothing_twice(point):
+def test_a_participant_that_dies_at_this_point_of_a_step_an_output_or_an_input_does_nothing_twice(point):
     deaths = [Fault(kind="crash-at", at_ns=SECOND, for_ns=400 * MS, point=point, nth=nth) for nth in (2, 7)]
     if "rotate" in point:
         deaths += [crash(1.5), crash(2.5, "p2")]  # each new process begins a segment
@@ -67,7 +67,7 @@ def test_who_dies_at_this_point_of_a_step_an_output_or_an_input_does_nothing_twi
 
 @pytest.mark.thorough(but=["True"])
 @pytest.mark.parametrize("turns", [False, True])
-def test_who_is_away_while_all_go_back_to_an_epoch_without_it_loses_no_input(turns):
+def test_a_participant_that_is_away_while_all_go_back_to_an_epoch_without_it_loses_no_input(turns):
     """It comes after the first epoch, takes input, and is away when all go back there; who has a log of turns is not
     waited for when an operator says so.
     """
@@ -100,14 +100,14 @@ def test_a_disk_comes_back_as_an_older_copy_and_nothing_is_charged_again(seed):
 
 
 @pytest.mark.thorough
-def test_frozen_twin_that_wakes_beside_its_successor_does_nothing_any_more():
+def test_frozen_zombie_that_wakes_beside_its_successor_does_nothing_any_more():
     frozen = Fault(kind="twin", at_ns=2 * SECOND, for_ns=6 * SECOND, who="p2")
     outcome = run(world(4, frozen, faults_ns=10 * SECOND))
     assert outcome.ok, f"{outcome.kind} {outcome.invariant}: {outcome.text}"
     assert outcome.probes["twin.ended"] == 1
 
 
-def test_damaged_newest_epoch_is_passed_over_and_nothing_is_charged_again():
+def test_damaged_newest_epoch_is_skipped_and_nothing_is_charged_again():
     spoilt = Fault(kind="epoch-spoilt", at_ns=4 * SECOND, for_ns=300 * MS, who="p1")
     outcome = run(world(2, spoilt))
     assert outcome.ok, f"{outcome.kind} {outcome.invariant}: {outcome.text}"
@@ -120,7 +120,7 @@ def test_a_run_with_orders_is_the_same_each_time():
     assert run(what).digest == run(what).digest
 
 
-def test_a_simulated_folder_belongs_to_the_later_life_only():
+def test_a_simulated_folder_belongs_to_the_later_process_only():
     taken: list[tuple[str, int]] = []
     disk = LocalDisk("p1", stream(1, "disk"), lambda name, incarnation: taken.append((name, incarnation)))
     first, second = SimulatedFolder(disk), SimulatedFolder(disk)
@@ -173,7 +173,7 @@ def test_the_bank_notices_an_order_that_is_charged_twice_whatever_its_token():
             bank.charge("o1", 5, second, sent=3, at=4, forgiving=forgiving)
 
 
-def test_the_counter_that_forgives_takes_a_charge_with_its_token_again_and_no_other():
+def test_the_idempotent_service_accepts_a_repeated_charge_only_with_its_token():
     bank = Bank()
     result = bank.charge("o1", 5, "t1", sent=1, at=2, forgiving=True)
     assert bank.charge("o1", 5, "t1", sent=3, at=4, forgiving=True) == result

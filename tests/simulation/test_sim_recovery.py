@@ -34,14 +34,14 @@ def test_a_seed_of_the_swarm_that_recovers_finds_nothing(seed):
 
 
 @pytest.mark.parametrize("workload", RECOVERABLE)
-def test_participant_that_crashes_takes_everybody_back_to_the_newest_epoch(workload):
+def test_participant_that_crashes_rolls_the_cluster_back_to_the_newest_epoch(workload):
     outcome = run(world(3, crash(4.0), crash(6.5, "p2"), workload=workload))
     assert outcome.ok, f"{outcome.kind} {outcome.invariant}: {outcome.text}"
     assert outcome.probes["rollback.applied"] >= 2
     assert outcome.probes["restore.loaded_epoch"] >= 2
 
 
-def test_crash_before_the_first_epoch_takes_everybody_to_the_start():
+def test_crash_before_the_first_epoch_rolls_the_cluster_to_the_start():
     outcome = run(world(5, crash(3.0), interval_ns=20 * SECOND))
     assert outcome.ok, f"{outcome.kind} {outcome.invariant}: {outcome.text}"
     assert outcome.probes["restore.loaded_start"] >= 2
@@ -56,7 +56,7 @@ def test_what_was_in_flight_comes_back():
 
 @pytest.mark.thorough(but=["rollback.applied", "fence.before_raise", "restore.loaded"])
 @pytest.mark.parametrize("point", RECOVERY_POINTS)
-def test_whoever_dies_at_this_point_of_a_rollback_harms_nobody(point):
+def test_a_participant_that_dies_at_this_point_of_a_rollback_harms_nobody(point):
     """A leader or a participant, whoever passes it; twice, so that it hits the second failure, too."""
     deaths = [Fault(kind="crash-at", at_ns=SECOND, for_ns=400 * MS, point=point, nth=nth) for nth in (1, 4)]
     for seed in (7, 8):
@@ -93,7 +93,7 @@ def test_twin_that_wakes_in_place_of_its_successor_is_fenced():
     assert outcome.probes["twin.ended"] == 1
 
 
-def test_damaged_newest_epoch_takes_everybody_further_back():
+def test_damaged_newest_epoch_rolls_the_cluster_further_back():
     # Between two epochs: one that has all its reports would still commit, and be the newest.
     fault = Fault(kind="epoch-spoilt", at_ns=5400 * MS, for_ns=300 * MS, who="p1")
     outcome = run(world(3, fault, interval_ns=2 * SECOND))

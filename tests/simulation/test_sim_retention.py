@@ -43,7 +43,7 @@ def test_worlds_pass_and_reach_the_rare_states():
 
 
 @pytest.mark.parametrize("bug", BUGS)
-def test_a_planted_bug_is_caught(bug):
+def test_a_mutant_is_caught(bug):
     first, invariant = CAUGHT[bug]
     assert any(run_seed(seed, bug).violation.startswith(invariant) for seed in range(first, first + 1000))
 

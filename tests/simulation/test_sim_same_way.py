@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 
 
 @pytest.mark.thorough
-def test_drawn_handlers_of_every_form_take_the_same_way_in_every_kind_of_world():
+def test_generated_handlers_of_every_form_replay_deterministically_in_every_kind_of_world():
     reached, worlds = Counter(), set()
     for seed in range(40):
         what = draw_same_way(seed)
@@ -49,13 +49,13 @@ def test_a_seed_gives_the_same_run_under_other_hash_seeds():
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(6))
-def test_handlers_take_the_same_way_although_their_pauses_differ(seed):
+def test_handlers_replay_deterministically_despite_different_delays(seed):
     outcome = run(draw_same_way(seed, "sooner"))
     assert outcome.ok, outcome.text
     assert outcome.probes["way.jitter"]
 
 
-def test_only_those_who_ask_for_the_workload_get_it(capsys):
+def test_the_workload_is_opt_in(capsys):
     assert all(draw_run(seed).options.workload != "same-way" for seed in range(300))
     assert cleancut(["simulate", "sweep", "--workload", "same-way", "--seeds", "3..3", "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["digest"] == run(draw_same_way(3)).digest
@@ -80,7 +80,7 @@ class Judged:
         return turn
 
 
-def test_another_order_counts_only_if_something_outside_rests_on_the_first():
+def test_another_order_counts_only_if_something_outside_depends_on_the_first():
     judged = Judged()
     judged.run("a", "b")
     judged.judge.reached_outside(judged.run("b", "a").so_far())

@@ -62,7 +62,7 @@ def outcomes(seeds, **options):
 
 @pytest.mark.thorough(but=["1"])
 @pytest.mark.parametrize("jobs", [1, 3])
-def test_a_process_that_is_killed_is_named_with_its_seed_and_the_others_go_on(jobs):
+def test_a_process_that_is_killed_is_named_with_its_seed_and_the_others_continue(jobs):
     found = {each.seed: each for each in outcomes(range(8), jobs=jobs, run_one=killed_at_three)}
     assert sorted(found) == list(range(8))
     lost = found.pop(3)
@@ -97,7 +97,7 @@ def test_whoever_stops_early_leaves_no_process_behind():
 
 
 @pytest.mark.thorough
-def test_two_processes_do_what_one_does():
+def test_two_processes_give_the_same_results_as_one():
     one, two = Totals(), Totals()
     for each in outcomes(range(2, 6), jobs=2, run_one=run_seed):
         two.add(each)
@@ -226,7 +226,7 @@ def test_a_failure_among_all_workloads_is_printed_and_saved_with_its_own_workloa
     assert saved.options == drawn(seed, workload=workload_among_all(seed)).options
 
 
-def test_no_seed_is_begun_after_so_many_failures(sweep):
+def test_no_seed_starts_after_the_failure_limit(sweep):
     code, out, _ = sweep("--stop-at", "2", outcomes=[(2, "safety"), (4, "safety"), (6, "safety")])
     assert code == 4
     assert sweep.asked == [0, 1, 2, 3, 4]
@@ -307,14 +307,14 @@ def test_a_rare_state_that_was_not_reached_fails_the_sweep_only_on_demand(sweep)
         (["--save", __file__], "is a file"),
     ],
 )
-def test_what_makes_no_sweep_is_wrong_usage(sweep, arguments, sentence):
+def test_invalid_sweep_options_are_a_usage_error(sweep, arguments, sentence):
     code, _, err = sweep(*arguments)
     assert code == 2
     assert sentence in err
     assert len(err) < 2000
 
 
-def test_without_dask_the_extra_is_named(sweep, monkeypatch):
+def test_without_dask_the_extra_is_reported(sweep, monkeypatch):
     monkeypatch.setitem(sys.modules, "distributed", None)
     code, _, err = sweep("--dask", "tcp://127.0.0.1:8786")
     assert code == 2

@@ -67,7 +67,7 @@ def test_a_seed_of_the_swarm_whose_agents_go_elsewhere_finds_nothing(seed):
     assert outcome.ok, f"{outcome.kind} {outcome.invariant}: {outcome.text}"
 
 
-def test_who_was_given_agents_goes_on_with_them_and_nobody_goes_back():
+def test_a_participant_that_was_given_agents_continues_with_them_and_nothing_rolls_back():
     faults = (Fault(kind="move", at_ns=2 * SECOND, rate=1), crash(3.5), crash(4.0, "p2"), crash(4.5, "p3"))
     outcome = run(world(3, *faults, elsewhere=True, takeover_ns=PATIENT_NS))
     assert outcome.ok, f"{outcome.kind} {outcome.invariant}: {outcome.text}"
@@ -78,7 +78,7 @@ def test_who_was_given_agents_goes_on_with_them_and_nobody_goes_back():
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("workload", ["bank", "ring", "pipeline", "orders"])
-def test_who_crashes_goes_on_and_nobody_goes_back(workload):
+def test_a_participant_that_crashes_continues_and_nothing_rolls_back(workload):
     outcome = run(world(3, crash(2.5), crash(3.5, "p2"), crash(4.5), workload=workload))
     assert outcome.ok, f"{outcome.kind} {outcome.invariant}: {outcome.text}"
     assert outcome.probes["turns.resumed"] >= 3
@@ -95,7 +95,7 @@ def test_a_log_that_grows_between_rare_epochs_asks_for_more_of_them(workload):
     assert "rollback.applied" not in outcome.probes
 
 
-def test_all_crash_in_one_instant_and_go_on_from_where_all_were():
+def test_all_crash_in_one_instant_and_continue_from_where_all_were():
     outcome = run(world(4, *(crash(3.0, name) for name in ("p1", "p2", "p3"))))
     assert outcome.ok, f"{outcome.kind} {outcome.invariant}: {outcome.text}"
     assert outcome.probes["turns.resumed"] == 3
@@ -104,7 +104,7 @@ def test_all_crash_in_one_instant_and_go_on_from_where_all_were():
 
 @pytest.mark.thorough(but=["log.before_sync", "log.after_sync", "turns.base_written"])
 @pytest.mark.parametrize("point", [*LOG_POINTS, *TURN_POINTS])
-def test_who_dies_at_this_point_of_its_log_loses_nothing_that_anybody_saw(point):
+def test_a_participant_that_dies_at_this_point_of_its_log_loses_nothing_that_anybody_saw(point):
     deaths = [Fault(kind="crash-at", at_ns=SECOND, for_ns=200 * MS, point=point, nth=nth) for nth in (1, 3, 7)]
     for seed in (5, 6):
         outcome = run(world(seed, crash(2.5), crash(3.5, "p2"), *deaths, interval_ns=300 * MS))
@@ -115,35 +115,35 @@ def test_who_dies_at_this_point_of_its_log_loses_nothing_that_anybody_saw(point)
 
 
 @pytest.mark.parametrize("what", [0, 1, 2], ids=["all", "log", "base"])
-def test_who_has_lost_its_disk_takes_everybody_back(what):
+def test_a_lost_disk_rolls_the_cluster_back(what):
     outcome = run(world(7, crash(3.0, kind="local-lost", rate=what)))
     assert outcome.ok, f"{outcome.kind} {outcome.invariant}: {outcome.text}"
     assert outcome.probes["turns.harmed_disk"] == 1
     assert outcome.probes["rollback.applied"] >= 1
 
 
-def test_log_with_a_hole_is_not_gone_on_from():
+def test_a_log_with_a_hole_is_not_resumed():
     found = [run(world(seed, crash(3.0, kind="local-rot"))) for seed in (8, 9, 10)]
     assert all(outcome.ok for outcome in found), [outcome.text for outcome in found]
     assert any(outcome.probes.get("turns.harmed_disk") for outcome in found)
 
 
 @pytest.mark.parametrize("rate", [0, 1], ids=["full", "sync"])
-def test_failed_write_ends_the_process_and_its_next_life_goes_on(rate):
+def test_failed_write_ends_the_process_and_its_next_process_continues(rate):
     outcome = run(world(11, crash(3.0, kind="local-fails", rate=rate)))
     assert outcome.ok, f"{outcome.kind} {outcome.invariant}: {outcome.text}"
     assert outcome.probes["turns.resumed"] >= 1
     assert "rollback.applied" not in outcome.probes
 
 
-def test_operator_takes_everybody_back_and_their_logs_begin_anew():
+def test_operator_rolls_the_cluster_back_and_their_logs_restart():
     outcome = run(world(12, crash(2.0), Fault(kind="restore", at_ns=3 * SECOND), crash(4.0, "p2")))
     assert outcome.ok, f"{outcome.kind} {outcome.invariant}: {outcome.text}"
     assert outcome.probes["rollback.applied"] == 1
     assert outcome.probes["turns.resumed"] >= 2
 
 
-def test_a_run_with_logs_of_turns_is_the_same_each_time():
+def test_a_run_with_turn_logs_is_the_same_each_time():
     what = world(13, crash(2.5), crash(3.5, "p2"))
     assert run(what).digest == run(what).digest
 

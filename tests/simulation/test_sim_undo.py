@@ -10,7 +10,7 @@ from simulations.sweeps.seeds import drawn
 pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 
 
-def test_each_order_is_carried_out_with_both_durabilities():
+def test_each_undo_command_runs_with_both_durabilities():
     reached = Counter()
     for seed in (2, 6, 8, 12, 14):
         what = drawn(seed, workload="undo")
@@ -26,7 +26,7 @@ def test_a_plan_from_before_a_rollback_hits_no_other_record(seed):
     assert outcome.ok, outcome.text
 
 
-def test_nobody_follows_an_order_that_was_given_up_in_a_circle_of_calls():
+def test_an_undo_command_abandoned_in_a_call_cycle_is_never_applied():
     outcome = run(drawn(21388, workload="undo"))
     assert outcome.ok, outcome.text
 

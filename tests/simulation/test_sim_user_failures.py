@@ -158,7 +158,7 @@ def test_the_printed_command_replays_it_from_wherever_it_is_typed(failed, cwd):
 
 
 @pytest.mark.thorough
-def test_its_trace_and_its_picture_can_be_had(failed, tmp_path):
+def test_a_failure_has_a_trace_and_a_diagram(failed, tmp_path):
     shell, ran = failed
     picture = tmp_path / "picture.svg"
     drawn = shell(f"{command_of('explain', ran.stdout)} --out {picture}")
@@ -178,7 +178,7 @@ def test_its_trace_and_its_picture_can_be_had(failed, tmp_path):
 
 
 @pytest.mark.thorough
-def test_it_becomes_smaller_and_the_smaller_one_replays(failed):
+def test_a_failure_shrinks_and_the_result_replays(failed):
     shell, ran = failed
     shrunk = shell(command_of("shrink", ran.stdout))
     assert shrunk.returncode == 0, shrunk.stderr
@@ -284,7 +284,7 @@ def nobody_was_lost(cut):
 
 
 @pytest.mark.thorough
-def test_messages_from_outside_go_unless_the_invariant_rests_on_them(monkeypatch, tmp_path):
+def test_messages_from_outside_go_unless_the_invariant_depends_on_them(monkeypatch, tmp_path):
     def b_was_called_and_nobody_was_lost(cut):
         called = cut.seconds < 3 or cut.state("counter/b").get("calls", 0) > 0
         return called and cut.losses == 0
@@ -312,7 +312,7 @@ def test_a_number_of_runs_bounds_the_shrinking(monkeypatch, tmp_path):
     assert "smaller, after 3 runs: " in said
 
 
-def test_what_is_not_the_same_twice_is_kept_but_not_made_smaller(monkeypatch, tmp_path):
+def test_a_nondeterministic_failure_is_saved_but_not_shrunk(monkeypatch, tmp_path):
     seconds = iter(range(1000))
     monkeypatch.setenv("SIM_SHRINK", "1")
     monkeypatch.setenv("SIM_DIR", str(tmp_path))
@@ -392,7 +392,7 @@ def test_a_file_of_another_world_is_refused(monkeypatch, tmp_path):
         ("SIM_REPLAY", __file__),
     ],
 )
-def test_a_variable_that_makes_no_sense_is_named(monkeypatch, name, text):
+def test_a_variable_that_is_invalid_is_reported(monkeypatch, name, text):
     monkeypatch.setenv(name, text)
     with pytest.raises(ConfigError, match=name):
         simulate(counters, invariant=lambda cut: False, faults=[], seeds=[1])
@@ -427,6 +427,6 @@ def test_each_seed_has_its_share_of_the_points_also_when_it_runs_alone(monkeypat
     assert alone.outcomes[0].digest == together.outcomes[1].digest
 
 
-def test_a_point_that_there_is_not_is_refused():
+def test_an_unknown_crash_point_is_refused():
     with pytest.raises(ConfigError, match="unknown point 'tea'; choose from "):
         simulate(counters, crash_points=["tea"])

@@ -75,7 +75,7 @@ def run(customer, **more):
     return simulate(lambda: [Pricer("main")], hosts=[customer], start=start, invariant=conserved, **more)
 
 
-def test_agents_on_demand_keep_their_coins_through_sleep_moves_and_crashes():
+def test_on_demand_agents_keep_their_coins_through_sleep_moves_and_crashes():
     found = run(Customer, seeds=[5, 10, 21, 27])
     happened = sum((Counter(each.probes) + Counter(each.fired) for each in found.outcomes), Counter())
     assert found.cuts > 10
@@ -87,7 +87,7 @@ def test_an_attribute_that_sleep_loses_is_found():
         run(Forgetful, seeds=range(3), faults=[], idle_after="100ms")
 
 
-def test_a_handler_that_waits_for_ever_is_named():
+def test_a_handler_that_waits_forever_is_reported():
     with pytest.raises(AssertionError, match=r"(?s)customer/ann: Stuck.on_coins.*asyncio.Event"):
         simulate(hosts=[Stuck], start=[("customer/ann", Coins(1))], seeds=[0], faults=[], patience=2)
 

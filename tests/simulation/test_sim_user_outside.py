@@ -109,7 +109,7 @@ def happened(found):
 
 
 @pytest.mark.parametrize("durability", ["epoch", "turn"])
-def test_tools_side_by_side_are_done_once_and_their_outputs_come_once_through_crashes(durability):
+def test_tools_in_parallel_are_done_once_and_their_outputs_come_once_through_crashes(durability):
     services, resolved = Services(), []
 
     def find(token):
@@ -168,7 +168,7 @@ def test_the_sleep_of_a_plain_step_takes_virtual_time():
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("seconds", [2, 3600])
-def test_a_question_that_the_function_leaves_open_expires_and_is_no_wait_for_ever(seconds):
+def test_a_question_that_the_function_leaves_open_expires_and_is_no_wait_forever(seconds):
     asked = []
 
     async def work(ctx, city):
@@ -195,7 +195,7 @@ def test_a_question_without_a_proper_answer_fails_the_test_by_name(answer, words
         plan(lambda ctx, city: ctx.ask("Window?", answer=bool), answer=answer, patience=3)
 
 
-def test_a_handler_that_only_ever_fails_is_warned_of_and_one_that_succeeds_once_is_not():
+def test_a_handler_that_only_ever_fails_causes_a_warning_and_one_that_succeeds_once_is_not():
     async def work(ctx, city):
         if city == "Graz":
             ctx.emit("tickets", city)
@@ -216,6 +216,6 @@ def test_a_handler_that_only_ever_fails_is_warned_of_and_one_that_succeeds_once_
         ({"answer": asyncio.sleep}, "without async"),
     ],
 )
-def test_arguments_that_make_no_sense_are_refused(wrong, words):
+def test_arguments_that_are_invalid_are_refused(wrong, words):
     with pytest.raises(ConfigError, match=words):
         plan(None, **wrong)

@@ -225,7 +225,7 @@ def test_a_bug_of_a_users_agent_is_found_and_the_printed_command_runs_it_again(t
     assert len(again.stdout) > len(first.stdout)
 
 
-def test_agents_that_no_seed_decides_are_told_so():
+def test_nondeterministic_agents_are_reported():
     class Restless(Agent, kind="restless"):
         runs = 0
 
@@ -281,7 +281,7 @@ def test_an_invariant_that_sees_no_cut_has_proved_nothing():
     assert "none with all agents present and no state lost" in said
 
 
-def test_messages_that_were_put_aside_are_shown_to_the_invariant():
+def test_messages_that_were_set_aside_are_shown_to_the_invariant():
     seen = []
 
     async def work(ctx):
@@ -377,7 +377,7 @@ def loop_world():
     made.loop.close()
 
 
-def test_work_that_a_killed_task_still_wants_begun_is_nobody_s_and_no_warning(loop_world):
+def test_work_started_by_a_killed_task_causes_no_warning(loop_world):
     """As a turn that a participant ends: its `finally` begins a task, and there is no loop any more."""
 
     async def more():
@@ -465,7 +465,7 @@ def test_a_process_that_is_killed_runs_nothing_any_more(loop_world):
     assert ran == ["finally"]
 
 
-def test_a_process_that_sleeps_goes_on_where_it_was(loop_world):
+def test_a_process_that_sleeps_continues_where_it_was(loop_world):
     async def work():
         await asyncio.sleep(2)
         return asyncio.get_running_loop().time()

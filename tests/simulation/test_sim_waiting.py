@@ -93,7 +93,7 @@ def test_a_task_that_is_awaited_is_followed_to_where_it_stands():
 
 
 @pytest.mark.thorough
-def test_a_lock_that_is_held_for_ever_is_shown_where_it_is_wanted():
+def test_a_lock_that_is_held_forever_is_shown_where_it_is_wanted():
     async def locks(agent, ctx):
         lock = asyncio.Lock()
         await lock.acquire()
@@ -105,7 +105,7 @@ def test_a_lock_that_is_held_for_ever_is_shown_where_it_is_wanted():
 
 
 @pytest.mark.thorough
-def test_a_handler_that_asks_again_and_again_waits_for_ever_as_well():
+def test_a_handler_that_asks_again_and_again_waits_forever_as_well():
     async def polls(agent, ctx):
         while agent.calls == 0:  # noqa: ASYNC110 - the bug
             await asyncio.sleep(1)
@@ -138,7 +138,7 @@ def test_two_agents_that_wait_for_each_other_are_both_named():
     assert "in second: await other.get()" in said
 
 
-def test_it_is_found_under_faults_too_and_crashes_are_not_taken_for_it():
+def test_a_stuck_handler_is_found_under_faults_and_crashes_are_not_mistaken_for_one():
     async def asks(agent, ctx):
         await asyncio.Event().wait()
 
@@ -166,7 +166,7 @@ def test_a_handler_that_is_answered_in_time_is_left_alone():
 
 
 @pytest.mark.thorough
-def test_the_patience_is_the_users_choice():
+def test_the_stuck_handler_timeout_is_configurable():
     async def works(agent, ctx):
         for _ in range(15):
             await asyncio.sleep(1)

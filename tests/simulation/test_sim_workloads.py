@@ -103,7 +103,7 @@ def peers():
 
 
 @pytest.mark.parametrize(("topology", "aside"), [("mesh", 0), ("star", 1), ("line", 0), ("isolated", 1)])
-def test_users_agents_run_on_any_topology_and_what_has_no_channel_is_put_aside(topology, aside):
+def test_users_agents_run_on_any_topology_and_what_has_no_channel_is_set_aside(topology, aside):
     seen = []
     simulate(
         peers,
@@ -118,7 +118,7 @@ def test_users_agents_run_on_any_topology_and_what_has_no_channel_is_put_aside(t
 
 
 @pytest.mark.thorough
-def test_a_topology_is_drawn_for_each_seed_if_asked_for_and_one_that_is_not_there_is_refused():
+def test_a_topology_is_drawn_for_each_seed_if_asked_for_and_one_that_does_not_exist_is_refused():
     found = simulate(peers, faults=[], seeds=range(6), topology="any")
     assert found.statistics()["seeds"] == 6
     with pytest.raises(ConfigError, match="unknown value 'circle'; choose from any, mesh"):
@@ -171,7 +171,7 @@ def test_mailboxes_that_are_not_part_of_a_cut_break_transcripts(patcher):
     assert (outcome.invariant, "talk" in outcome.text) == ("I5", True), outcome.text
 
 
-def test_an_agent_that_begins_anew_with_the_ids_of_before_does_effects_at_their_positions_again(patcher):
+def test_an_agent_that_restarts_with_the_ids_of_before_does_effects_at_their_positions_again(patcher):
     """The ids of what a start sends are those of its message; the others take them for the same work."""
     patcher.method(AgentHost, "start_fresh", lambda start: lambda self, cluster, session=0: start(self, cluster))
     outcome = caught(world("conversation"), kinds=["crash"], seeds=range(40))

@@ -64,7 +64,7 @@ def test_a_workload_runs_and_has_the_rates_that_it_states(name):
 
 
 @pytest.mark.parametrize("bug", BUGS)
-def test_a_planted_bug_is_caught_as_its_row_says(bug):
+def test_a_mutant_is_caught_as_its_row_says(bug):
     found = first_finding(bug)
     row = rf"^\| `{bug}` \| [^|]+ \| {found.seed + 1} \| {found.text.split(': ')[1]} \|$"
     assert re.search(row, (DOCS.parent / "simulations/mutants/README.md").read_text(), re.MULTILINE), found
@@ -86,7 +86,7 @@ def test_a_bug_in_the_products_snapshot_machine_shows_here(monkeypatch):
         ("log-based", 0, 2, 2, 38_200, 0, 0),
     ],
 )
-def test_the_measures_of_a_small_run_are_those_on_paper(name, turns, recovery, seconds, written, messages, forced):
+def test_metrics_of_a_small_run_match_a_manual_calculation(name, turns, recovery, seconds, written, messages, forced):
     """Two jobs go from p0 to p1. p0 has a checkpoint between them, p1 after both. Then p0 fails."""
     hops = (Hop(0, 1, 0), Hop(1, 1, 0))
     script = Script([Job(0, hops), Job(6, hops)], [(10, 0)], [[5], [9]])
@@ -105,7 +105,7 @@ def test_only_alignment_lets_a_message_wait_for_the_marker_of_a_slow_channel(nam
     assert world.run().overhead.pause == pytest.approx(pause, abs=1e-6)
 
 
-def test_dense_traffic_in_a_circle_takes_only_uncoordinated_checkpoints_to_the_start():
+def test_dense_traffic_in_a_cycle_takes_only_uncoordinated_checkpoints_to_the_start():
     measures = compared(Setup(workload("ring", 3), interval=100, mtbf=20)).measures
     assert [name for name, each in measures.items() if each.losses.to_start] == ["uncoordinated"]
 

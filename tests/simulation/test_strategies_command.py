@@ -144,7 +144,7 @@ def test_epochs_that_tell_nothing_are_refused(cli, store, epoch, code, words):
         ("--dask nowhere --jobs 2", "--jobs"),
     ],
 )
-def test_wrong_options_are_named_before_anything_runs(cli, arguments, words):
+def test_invalid_options_are_named_before_anything_runs(cli, arguments, words):
     code, out, err = cli("strategies", *arguments.split())
     assert (code, out) == (2, "")
     assert words in err

@@ -66,7 +66,7 @@ def test_a_profile_gives_its_keys_and_its_region(url, heard, tmp_path, monkeypat
     assert "/eu-north-1/" in heard[-1]["authorization"]
 
 
-def test_credentials_that_are_not_read_are_named_with_the_way_out(tmp_path):
+def test_credentials_that_are_not_read_are_named_with_the_remedy(tmp_path):
     config, google = tmp_path / "config", tmp_path / "google.json"
     config.write_text(
         "[profile sso]\nsso_session = work\n[profile role]\nrole_arn = r\n"
@@ -98,7 +98,7 @@ def test_a_secret_that_was_renewed_in_time_costs_no_request(url, proxy, tmp_path
     assert proxy.requests == {"PUT": 2, "HEAD": 2, "DELETE": 2}
 
 
-def test_an_archived_object_is_no_matter_of_credentials(url, proxy):
+def test_an_archived_object_is_not_reported_as_a_credentials_error(url, proxy):
     proxy.ask = lambda *_: (403, [], b"<Error><Code>InvalidObjectState</Code></Error>")
     with pytest.raises(StoreError, match="403 InvalidObjectState; the object is archived"):
         connect(url, "shop", writable=False).get("a", size_max=1)
@@ -106,7 +106,7 @@ def test_an_archived_object_is_no_matter_of_credentials(url, proxy):
 
 
 @pytest.mark.parametrize("name", ["/note", "a/./b", "a/../b", "bell&#x7;"])
-def test_an_object_with_a_name_that_obstore_cannot_read_is_passed_over(url, proxy, name):
+def test_an_object_with_a_name_that_obstore_cannot_read_is_skipped(url, proxy, name):
     """SeaweedFS tidies such names, so the proxy adds one to each page.
 
     The server still checks signatures, and makes the pages.

@@ -41,7 +41,7 @@ def test_orphans_leftovers_and_tombstones_are_no_damage(cli, filled):
 
 
 @pytest.mark.parametrize(("prefix", "harm"), [(kind, harm) for kind in KINDS for harm in HARMS][:-1])
-def test_damage_is_named_is_not_copied_and_is_mended_from_a_backup(
+def test_damage_is_named_is_not_copied_and_is_fixed_from_a_backup(
     cli, filled, original, foreign, tmp_path, prefix, harm
 ):
     before = contents(filled)
@@ -78,9 +78,7 @@ def crashed(tmp_path_factory):
 
 @pytest.mark.parametrize("prefix", KINDS)
 @pytest.mark.parametrize("harm", HARMS)
-async def test_a_rollback_passes_over_damage_and_the_next_epoch_is_whole(
-    crashed, caplog, foreign, tmp_path, prefix, harm
-):
+async def test_a_rollback_skips_damage_and_the_next_epoch_is_whole(crashed, caplog, foreign, tmp_path, prefix, harm):
     folder, shelf = shutil.copytree(crashed, tmp_path / "shop"), Shelf("a")
     store = connect(str(folder / "store"), *clusters_in(str(folder / "store")), writable=False)
     before = contents(store)
@@ -113,7 +111,7 @@ def test_usage_adds_up_and_own_bytes_are_what_removing_an_epoch_frees(cli, fille
     assert cli("store", "usage", "--store", filled.url).code == 4
 
 
-def test_an_epoch_that_is_collected_meanwhile_is_no_damage(filled):
+def test_an_epoch_that_is_collected_meanwhile_is_not_damage(filled):
     sizes, pack, objects = dict(list_sizes(filled, "")), new_in(filled, 3, "packs/"), contents(filled)
 
     def collected_on_the_way():
@@ -136,7 +134,7 @@ def test_an_epoch_that_is_collected_meanwhile_is_no_damage(filled):
     assert (copied.epochs, copied.damaged) == ([1, 2], {})
 
 
-def test_a_copy_that_fails_at_any_object_has_whole_epochs_and_goes_on(filled):
+def test_a_copy_that_fails_at_any_object_has_whole_epochs_and_continues(filled):
     sizes, objects = dict(list_sizes(filled, "")), contents(filled)
     for failing in sizes.keys() - {"format.json"}:
         target = MemoryStore(CLUSTER)

@@ -25,7 +25,7 @@ def crashes(folder, *arguments):
 
 
 @pytest.mark.parametrize("job", ["publish", "collect"])
-def test_nothing_that_was_acknowledged_is_lost_and_the_program_goes_on(tmp_path, job):
+def test_nothing_that_was_acknowledged_is_lost_and_the_program_continues(tmp_path, job):
     ended = crashes(tmp_path, job, "7")
     assert ended.returncode == 0, ended.stderr
     assert len(ended.stdout.split()) >= 3

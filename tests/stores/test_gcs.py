@@ -56,7 +56,7 @@ class Model:
         return 206, [*DATE, ("Content-Range", f"bytes {first}-{first + len(part) - 1}/{len(data)}")], part
 
 
-def test_it_keeps_all_promises(tmp_path, monkeypatch):
+def test_the_gcs_store_meets_its_contract(tmp_path, monkeypatch):
     # The client signs its own tokens with a service account's key, and asks nobody.
     key = rsa.generate_private_key(65537, 2048).private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()

@@ -55,7 +55,7 @@ def status(disk, capsys):
 
 @pytest.mark.thorough(but=["turn"])
 @pytest.mark.parametrize("durability", ["turn", "epoch"])
-def test_a_program_waits_goes_on_and_ends_by_sigterm_with_all_that_it_acknowledged(
+def test_a_program_waits_continues_and_ends_by_sigterm_with_all_that_it_acknowledged(
     tmp_path, disk, status, cleancut, durability
 ):
     out, log, folder = tmp_path / "out", tmp_path / "log", str(disk / "shop")

@@ -86,7 +86,7 @@ def scene(tmp_path, monkeypatch):
     return Scene(tmp_path)
 
 
-def test_what_is_on_the_disk_before_each_call_of_the_system_is_finished(scene):
+def test_a_restore_interrupted_at_any_system_call_is_completed(scene):
     """A kill leaves the folder as it is at that moment. So one run gives all the folders that kills can leave."""
     moments = []
 

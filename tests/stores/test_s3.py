@@ -29,7 +29,7 @@ def store(url):
 
 
 @pytest.mark.parametrize("promise", CHECKS)
-def test_it_keeps_the_promise(url, s3_port, monkeypatch, promise):
+def test_the_s3_store_meets_its_contract(url, s3_port, monkeypatch, promise):
     monkeypatch.setenv("AWS_ENDPOINT_URL", variables(s3_port)["AWS_ENDPOINT_URL"])
     CHECKS[promise](connect(url, "shop", writable=True))
 
@@ -47,7 +47,7 @@ def test_an_ambiguous_write_is_settled_by_reading_back(store, proxy, fault):
 
 
 @pytest.mark.parametrize("fault", ["cut request", "cut body", 429, 503])
-def test_reads_outlast_a_fault_and_are_never_short(store, proxy, fault):
+def test_reads_survive_a_fault_and_are_never_short(store, proxy, fault):
     data = bytes(range(256)) * 100
     store.put("a/b", data)
     for read, expected in (
@@ -151,7 +151,9 @@ def test_clusters_in_one_bucket_are_found_and_kept_apart(url):
     assert clusters_in(url) == ["shop", "shop-2"]
 
 
-def test_a_folder_is_copied_to_a_bucket_and_back_and_rot_there_is_found(cli, url, proxy, filled, foreign, tmp_path):
+def test_a_folder_is_copied_to_a_bucket_and_back_and_corruption_there_is_found(
+    cli, url, proxy, filled, foreign, tmp_path
+):
     proxy.next("PUT", None, None, *[each for fault in FAULTS for each in (fault, None)])
     assert cli("store", "copy", filled.url, url).code == 0
     assert cli("store", "copy", url, tmp_path / "back").code == 0
@@ -166,7 +168,7 @@ def test_a_folder_is_copied_to_a_bucket_and_back_and_rot_there_is_found(cli, url
     assert cli("store", "check", "--store", url).code == 1, "what cannot be read is no rot"
 
 
-async def test_a_program_grows_into_a_bucket(cli, url, tmp_path):
+async def test_a_program_migrates_to_a_bucket(cli, url, tmp_path):
     async with Participant(Shelf("a"), folder=tmp_path / "shop") as participant:
         await participant.call("shelf/a", Book(1))
     assert cli("keys", "init", tmp_path / "grown", "--from", tmp_path / "shop", "--store", url).code == 0

@@ -27,7 +27,7 @@ def test_every_rule_links_to_a_page():
 
 
 @pytest.mark.parametrize(("page", "advice"), RULES)
-def test_what_a_rule_advises_is_on_its_page_and_can_be_called_so(page, advice):
+def test_each_rules_advice_is_documented_and_callable(page, advice):
     text = (ROOT / "docs" / page).read_text()
     for code in re.findall(r"`@?(.+?)`", advice):
         calls = [node for node in ast.walk(ast.parse(code)) if isinstance(node, ast.Call)]

@@ -37,7 +37,7 @@ def test_its_modules_need_no_import_of_their_own(tmp_path):
         ("coordinator.py", ("-m", "cleancut", "--version")),
     ],
 )
-def test_a_users_module_that_hides_a_package_is_named(tmp_path, file, arguments):
+def test_a_users_module_that_hides_a_package_is_reported(tmp_path, file, arguments):
     (tmp_path / file).parent.mkdir(exist_ok=True)
     (tmp_path / file).write_text("from cleancut import Agent")
     assert f"ImportError: {tmp_path / file} hides Cleancut's package" in python(tmp_path, *arguments).stderr

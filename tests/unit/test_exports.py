@@ -134,7 +134,7 @@ def test_importing_a_package_imports_nothing_heavy(package: str) -> None:
         ("cleancut.testing", ("participant.testing",)),
     ],
 )
-def test_cleancut_has_the_very_objects_of_the_packages_behind_it(front: str, homes: tuple[str, ...]) -> None:
+def test_cleancut_reexports_the_same_objects(front: str, homes: tuple[str, ...]) -> None:
     module = importlib.import_module(front)
     assert module.__all__ == sorted([*ONLY_IN_FRONT.get(front, ()), *(name for home in homes for name in listed(home))])
     for home in homes:

@@ -46,12 +46,12 @@ def imports(graph):
     return [(module, other) for module in graph.modules for other in graph.find_modules_directly_imported_by(module)]
 
 
-def test_no_circle_of_imports_is_new_or_has_grown(imports):
+def test_no_cycle_of_imports_is_new_or_has_grown(imports):
     for circle in nx.strongly_connected_components(nx.DiGraph(imports)):
         assert len(circle) <= max(CIRCLES.get(module, 1) for module in circle), sorted(circle)
 
 
-def test_imports_for_types_keep_to_the_floors_of_the_runtime(imports):
+def test_type_only_imports_respect_the_runtime_layers(imports):
     contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
     (floors,) = (each for each in contracts if each.get("containers") == ["participant.runtime"])
     depth = {name: number for number, layer in enumerate(floors["layers"]) for name in layer.split(" | ")}
@@ -88,7 +88,7 @@ def test_only_those_who_start_a_participants_driver_import_it(graph):
     }
 
 
-def test_what_all_parts_share_leads_to_no_part(graph):
+def test_shared_modules_import_no_runtime_component(graph):
     parts = graph.find_modules_that_directly_import("participant.runtime.base.part") - {
         "participant.runtime.shared.roster"
     }

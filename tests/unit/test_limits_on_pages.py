@@ -92,5 +92,5 @@ NAMED = [
 
 
 @pytest.mark.parametrize(("page", "text"), NAMED, ids=[text for _, text in NAMED])
-def test_a_page_names_the_number_that_the_code_has(page: str, text: str) -> None:
+def test_documented_limits_match_the_code(page: str, text: str) -> None:
     assert text in (DOCS / page).read_text(encoding="utf-8")

@@ -28,7 +28,7 @@ def methods(cls, name):
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_a_public_name_can_be_asked_what_it_is(name):
+def test_public_names_support_introspection(name):
     package, _, short = name.rpartition(".")
     thing = getattr(importlib.import_module(package), short)
     assert short in pydoc.render_doc(thing, renderer=pydoc.plaintext) or not callable(thing)

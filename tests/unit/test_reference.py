@@ -12,7 +12,7 @@ from docs.generate.text import MADE
 
 
 @pytest.mark.parametrize("name", PAGES)
-def test_a_page_is_as_the_code_has_it(name: str) -> None:
+def test_generated_pages_match_the_code(name: str) -> None:
     assert (FOLDER / name).read_text(encoding="utf-8") == PAGES[name](), "the code has changed: run `make docs`"
 
 
@@ -29,7 +29,7 @@ def test_the_python_api_has_an_entry_for_every_public_name() -> None:
     assert "#### `Context.step`\n\n```py\ndef step(\n" in page
 
 
-def test_the_openapi_document_is_as_the_code_has_it() -> None:
+def test_the_openapi_document_matches_the_code() -> None:
     assert OPENAPI.read_text(encoding="utf-8") == openapi.text(), "the code has changed: run `make docs`"
 
 

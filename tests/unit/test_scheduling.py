@@ -57,5 +57,5 @@ def test_the_longest_file_begins_first_though_it_has_few_tests():
     assert worker.given[0] == tests[-1:]
 
 
-def test_what_the_schedule_names_is_there():
+def test_every_scheduled_file_exists():
     assert [path for path in (*COMPUTING, *LONG_FILES, *LONGEST, *SPREAD) if not (ROOT / path).exists()] == []

@@ -16,7 +16,7 @@ async def test_a_wait_returns_the_first_true_answer():
     assert block_until(lambda: next(answers)) == "blocking"
 
 
-async def test_a_wait_in_vain_fails_and_says_for_what():
+async def test_a_timed_out_wait_names_its_condition():
     with pytest.raises(AssertionError, match=r"not within 0\.01 s: a leader"):
         await until(lambda: False, "a leader", 0.01)
     with pytest.raises(AssertionError, match=r"the condition at .*test_waiting\.py:\d+"):

@@ -246,7 +246,7 @@ async def test_too_many_connections_without_a_session_are_turned_away(monkeypatc
         assert sink.session == 2
 
 
-async def test_a_peer_that_takes_no_orders_is_dropped_before_they_fill_memory(monkeypatch):
+async def test_a_peer_that_reads_no_commands_is_dropped_before_they_fill_memory(monkeypatch):
     monkeypatch.setattr(connections, "WAITING_BYTES_MAX", 1 << 20)
     async with a_hub() as (hub, sink, url), a_socket(url) as socket:
         session = (await registered(socket)).session

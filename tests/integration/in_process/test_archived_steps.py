@@ -63,7 +63,7 @@ async def numbers(effects):
     return sorted(each.ordinal for each in await effects.entries(tuple(State)))
 
 
-async def test_the_next_process_reads_none_and_finds_each(effects):
+async def test_a_restart_loads_no_archived_steps_but_can_look_up_each(effects):
     await effects.aclose()
     await effects.open(LATER)
     assert (effects.statistics()["effects"], effects.statistics()["effects_archived"]) == (0, 30)
@@ -167,7 +167,7 @@ async def test_a_crash_between_archive_and_log_loses_and_doubles_nothing(effects
     await after.aclose()
 
 
-async def test_steps_go_on_while_the_archive_cannot_be_written(effects, file, monkeypatch, caplog):
+async def test_steps_continue_while_the_archive_cannot_be_written(effects, file, monkeypatch, caplog):
     monkeypatch.setattr(archiver, "_RETRY_SECONDS", 0)
     with closing(sqlite3.connect(file)) as frozen:
         frozen.execute("BEGIN IMMEDIATE")

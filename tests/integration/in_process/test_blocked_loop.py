@@ -16,7 +16,7 @@ class Block:
 
 
 @pytest.mark.parametrize("where", ["handler", "task", "step", "program"])
-async def test_code_that_blocks_the_loop_is_named(where, tmp_path, caplog, monkeypatch):
+async def test_code_that_blocks_the_loop_is_reported(where, tmp_path, caplog, monkeypatch):
     monkeypatch.delattr(sys, "_current_frames")
     expected = "agent slow/a: Slow.on_block holds" if where != "program" else "<locals>.block holds"
 

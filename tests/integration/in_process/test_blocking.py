@@ -57,7 +57,7 @@ class Tally(Agent, kind="tally"):
         self.seen.append(job.name)
 
 
-async def test_other_agents_and_epochs_go_on_and_the_cut_has_the_state_before_the_turn():
+async def test_other_agents_and_epochs_continue_and_the_cut_has_the_state_before_the_turn():
     gate, sink = Gate(), MemorySink("out")
     worker = Worker("a", lambda _, ctx, job: (ctx.emit("out", job.name), gate.block()))
     async with Cluster([worker, Tally("main")], sinks=[sink]) as cluster:
@@ -138,7 +138,7 @@ async def test_what_an_abandoned_thread_does_to_captured_state_is_undone():
         assert cluster["own/a"].count == 1
 
 
-async def test_steps_are_done_once_and_questions_outlast_a_rollback():
+async def test_steps_are_done_once_and_questions_survive_a_rollback():
     charged = []
 
     def charge(name):

@@ -200,7 +200,7 @@ async def test_an_open_call_and_a_reply_move_with_their_agent(shop: Cluster) -> 
 
 
 @pytest.mark.parametrize("who", ["p1", "p2"])
-async def test_a_call_goes_on_from_the_log(tmp_path: Path, who: str) -> None:
+async def test_a_call_continues_from_the_log(tmp_path: Path, who: str) -> None:
     async with Cluster(Buyer("main"), Pricer("main"), local=str(tmp_path), durability="turn") as shop:
         await begin_slow(shop, "gather a slow")
         await shop.crash(who)
@@ -227,7 +227,7 @@ async def test_a_call_that_differs_at_the_next_attempt_does_as_it_is_told(shop: 
         assert await shop.call("buyer/main", Run("varies anew")) == [Quote("2", 4)]
 
 
-async def test_a_dead_letter_fails_the_call_and_retries_mend_both_sides(shop: Cluster) -> None:
+async def test_a_dead_letter_fails_the_call_and_retries_fix_both_sides(shop: Cluster) -> None:
     async with shop:
         BROKEN.add("b")
         with pytest.raises(CallFailed, match=r"the call to pricer/main failed.*no such item"):
@@ -251,7 +251,7 @@ async def test_a_timeout_stays_only_if_the_handler_has_dealt_with_it(shop: Clust
         assert asked(shop).count("slow") == 1
 
 
-async def test_what_has_no_reply_says_why(shop: Cluster) -> None:
+async def test_a_call_without_a_reply_reports_the_reason(shop: Cluster) -> None:
     async with shop:
         with pytest.raises(CallFailed, match="'Price'"):
             await shop.call("buyer/main", Price("a"))
@@ -262,7 +262,7 @@ async def test_what_has_no_reply_says_why(shop: Cluster) -> None:
             await shop.call("pricer/main", Price("slow"), timeout=0.1)
 
 
-async def test_the_call_that_closes_a_circle_fails_and_names_it() -> None:
+async def test_the_call_that_closes_a_cycle_fails_and_names_it() -> None:
     async with Cluster(Link("a"), [Link("b"), Link("c")]) as cluster:
         assert await cluster.call("link/a", Pass(["link/b", "link/c"])) == "end"
         assert "calls itself" in await cluster.call("link/a", Pass(["link/a"]))

@@ -196,7 +196,7 @@ async def test_a_turn_that_runs_again_is_cancelled_at_the_same_place(cluster, wo
 
 
 @pytest.mark.parametrize("with_epoch", [False, True])
-async def test_a_crash_while_a_handler_tidies_up_lets_it_finish_that(cluster, world, with_epoch):
+async def test_a_crash_while_a_handler_cleans_up_lets_it_finish_that(cluster, world, with_epoch):
     world.slow = {"refund a"}
     await start(cluster, Work("a", "question", tidy=True))
     await until(cluster.questions)
@@ -211,7 +211,7 @@ async def test_a_crash_while_a_handler_tidies_up_lets_it_finish_that(cluster, wo
     assert (world.done, cluster.questions()) == ({"book a": 1, "refund a": 1}, ())
 
 
-async def test_a_turn_that_was_cancelled_after_a_crash_first_comes_to_the_step_that_was_under_way(cluster, world):
+async def test_a_turn_that_was_cancelled_after_a_crash_first_comes_to_the_step_that_was_in_progress(cluster, world):
     world.slow = {"send a"}
     await start(cluster, Work("a", "quick call", tidy=True))
     await until(lambda: world.begun["send a"])
@@ -221,7 +221,7 @@ async def test_a_turn_that_was_cancelled_after_a_crash_first_comes_to_the_step_t
     assert (cluster["chat/ann"].lines, cluster.participant_of("chat/ann").parked) == (["a", "tidied"], ())
 
 
-async def test_a_message_that_waits_is_dropped_at_once_and_for_good(cluster, world):
+async def test_a_message_that_waits_is_dropped_at_once_and_permanently(cluster, world):
     await start(cluster, Work("a", "question"), "first")
     await start(cluster, Note("b"))
     await asyncio.gather(*(cluster.send("chat/ann", Note("")) for _ in range(300)))
@@ -235,7 +235,7 @@ async def test_a_message_that_waits_is_dropped_at_once_and_for_good(cluster, wor
     await cluster.idle()
 
 
-async def test_no_turn_begins_after_a_rollback_before_the_orders_have_entered_again(cluster, world):
+async def test_no_turn_starts_after_a_rollback_until_cancellations_are_replayed(cluster, world):
     await start(cluster, Work("a", "question"), "first")
     await start(cluster, Work("b"))
     await until(cluster.questions)
@@ -248,7 +248,7 @@ async def test_no_turn_begins_after_a_rollback_before_the_orders_have_entered_ag
     assert (cluster["chat/ann"].lines, world.begun["book b"]) == (["a"], 0)
 
 
-async def test_an_order_that_overtakes_its_input_waits_for_it_also_while_the_agent_sleeps(tmp_path):
+async def test_an_early_cancellation_waits_for_its_input_even_if_the_agent_sleeps(tmp_path):
     async with Cluster(hosts=[Chat], local=str(tmp_path), idle_after=1) as cluster:
         assert not await cluster.cancel("chat/ann")
         assert not await cluster.cancel("chat/ann", "m")
@@ -401,7 +401,7 @@ async def test_a_blocking_handler_is_cancelled_in_its_step_or_at_its_end(cluster
     await until(lambda: not any(each.name.startswith("turn of") for each in threading.enumerate()))
 
 
-async def test_when_busy_is_decided_once_and_not_for_a_repeated_token(cluster, world):
+async def test_when_busy_is_evaluated_once_and_skipped_for_a_repeated_token(cluster, world):
     await cluster.send("chat/ann", Note("a"), when_busy="refuse")
     await cluster.idle()
     await cluster.send("chat/ann", Work("b", "question"), token="b", when_busy="cancel")

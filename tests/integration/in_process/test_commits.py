@@ -61,7 +61,7 @@ async def test_a_commit_takes_effect_while_the_caller_and_other_messages_wait(tm
 
 @pytest.mark.parametrize("commit_first", [False, True])
 @pytest.mark.parametrize("how", WAYS)
-async def test_a_loop_goes_on_from_its_last_commit_and_does_everything_once(tmp_path, how, commit_first):
+async def test_a_loop_continues_from_its_last_commit_and_does_everything_once(tmp_path, how, commit_first):
     sink = MemorySink("out")
 
     async def body(agent, ctx):
@@ -120,7 +120,7 @@ async def test_each_turn_has_all_attempts_and_no_message_comes_between(tmp_path)
 
 
 @pytest.mark.parametrize("with_step", [False, True])
-async def test_a_handler_that_commits_and_fails_is_not_tried_for_ever(tmp_path, with_step):
+async def test_a_handler_that_commits_and_fails_is_not_tried_forever(tmp_path, with_step):
     async def model():
         raise ConnectionError("down")
 
@@ -209,7 +209,7 @@ async def test_a_commit_waits_for_the_steps_questions_and_calls_of_other_tasks(t
         assert (World.seen, World.done, cluster[W].results) == ([["ask", "call", "step"]] * 3, ["1"], ["1"])
 
 
-async def test_a_commit_in_the_middle_of_another_task_is_named(tmp_path, caplog):
+async def test_a_commit_in_the_middle_of_another_task_is_reported(tmp_path, caplog):
     async def other(ctx):
         await ctx.step(pay, 1)
         await asyncio.sleep(0.05)
@@ -218,7 +218,7 @@ async def test_a_commit_in_the_middle_of_another_task_is_named(tmp_path, caplog)
     assert "another task of its turn is still running after step pay" in caplog.text
 
 
-async def test_a_step_that_was_given_up_holds_up_no_commit_and_is_not_taken_for_a_later_one(tmp_path):
+async def test_a_step_that_was_given_up_blocks_no_commit_and_is_not_taken_for_a_later_one(tmp_path):
     async def slow():
         World.done.append("begun")
         number = len(World.done)
@@ -301,7 +301,7 @@ async def test_a_handler_that_holds_too_many_values_is_told(tmp_path, caplog):
     assert "holds more than 256 values of self.by_name" in caplog.text
 
 
-async def test_what_cannot_be_committed_is_refused_by_name(tmp_path):
+async def test_an_invalid_commit_is_refused_by_name(tmp_path):
     async def body(agent, ctx):
         async def inside():
             await ctx.commit()
@@ -322,7 +322,7 @@ async def test_what_cannot_be_committed_is_refused_by_name(tmp_path):
     assert ((await run(body, tmp_path))["results"], World.done) == (["1"], [])
 
 
-async def test_an_agent_on_demand_commits_and_is_forgotten_only_at_the_end(tmp_path):
+async def test_an_on_demand_agent_commits_and_is_forgotten_only_at_the_end(tmp_path):
     async def body(agent, ctx):
         agent.at += 1
         await ctx.commit()
@@ -401,7 +401,7 @@ class Looper(Agent, kind="looper"):
         return self.at
 
 
-async def test_a_program_that_ends_in_order_stops_a_loop_at_a_commit(tmp_path):
+async def test_a_program_that_exits_gracefully_stops_a_loop_at_a_commit(tmp_path):
     World.begin(None)
     async with Participant(Looper("l"), folder=tmp_path) as host:
         await host.ingest("looper/l", Go())

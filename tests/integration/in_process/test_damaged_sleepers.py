@@ -18,7 +18,7 @@ def check(store, epoch, *, has_time=True):
     return check_epoch(store, EpochReader.open(store, epoch.number), lambda: has_time)
 
 
-async def test_without_time_the_newest_packs_are_read_and_the_way_back_is_named(inn):  # noqa: F811
+async def test_without_time_the_newest_packs_are_read_and_the_way_back_is_reported(inn):  # noqa: F811
     epochs = []
     for number in range(9):
         await inn.do(f"guest/{number}", f"word{number}")

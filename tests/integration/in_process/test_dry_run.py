@@ -154,7 +154,7 @@ class Keyed(Agent, kind="keyed"):
         return 7
 
 
-async def test_what_the_original_did_on_this_machine_is_known(tmp_path: Path) -> None:
+async def test_a_fork_sees_the_originals_steps_on_the_same_machine(tmp_path: Path) -> None:
     local = str(tmp_path / "local")
     async with Fleet("memory", tmp_path) as original:
         one = await original.join("p1", Keyed("main"), local=local)

@@ -37,8 +37,8 @@ def _each_sleeper_is_filed(request, monkeypatch):
         monkeypatch.setattr(writer, "EncodingLimits", partial(writer.EncodingLimits, filed_at=1, page_bytes=600))
 
 
-test_timers = test_sleep.test_sleep_and_timers_go_on_over_restarts
-test_store_away = test_sleep.test_while_the_store_is_away_messages_wait_in_sight_and_others_work
+test_timers = test_sleep.test_sleep_and_timers_continue_over_restarts
+test_store_away = test_sleep.test_during_a_store_outage_messages_wait_visibly_and_other_agents_work
 test_reply_by_token = test_sleep.test_a_token_gets_its_reply_from_a_sleeping_agent
 test_forgetting = test_sleep.test_an_operator_forgets_an_agent_whatever_it_does
 test_moves = test_sleep.test_sleepers_move_with_their_shards_and_migrate_when_they_wake
@@ -156,7 +156,7 @@ async def test_the_name_of_a_forgotten_agent_leaves_the_files(inn):  # noqa: F81
     assert (file.firsts, [*file.keys(0)]) == ([BOB], [BOB])
 
 
-async def test_a_damaged_file_is_written_anew_from_the_local_copy(inn):  # noqa: F811
+async def test_a_damaged_file_is_rewritten_from_the_local_copy(inn):  # noqa: F811
     await inn.do(ANN, "a")
     (ref,) = files_of(inn, await filed(inn, 1))
     damage(inn.store, pack_key(ref.chunks[0].pack))

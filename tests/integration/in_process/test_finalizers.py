@@ -30,7 +30,7 @@ async def generator(closed):
 
 @pytest.mark.parametrize("garbage", [client, generator])
 @pytest.mark.parametrize("collected_in", [1, 2])
-async def test_requests_side_by_side_keep_their_answers_if_a_finalizer_starts_a_task_in_one_run(
+async def test_requests_in_parallel_keep_their_answers_if_a_finalizer_starts_a_task_in_one_run(
     tmp_path, garbage, collected_in
 ):
     closed, asked, cycles = asyncio.Queue(), [], [[]]

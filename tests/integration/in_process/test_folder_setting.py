@@ -83,14 +83,14 @@ async def test_many_crashes_in_a_row_do_not_stop_it(tmp_path):
     assert await add_one(tmp_path) == 13
 
 
-async def test_code_that_does_not_fit_is_refused_and_costs_nothing(tmp_path):
+async def test_incompatible_code_is_refused_and_costs_nothing(tmp_path):
     await add_one(tmp_path)
     with pytest.raises(RecoveryError, match="total"):
         await Participant(Unfit("a"), folder=tmp_path).__aenter__()
     assert await add_one(tmp_path) == 2
 
 
-async def test_what_needs_several_processes_is_refused_with_how_to_grow(tmp_path):
+async def test_multi_process_features_are_refused_with_a_migration_hint(tmp_path):
     await add_one(tmp_path)
     wrong = {"coordinators": ["127.0.0.1:1"], "transport": "mqtt://127.0.0.1:1", "targets": ["b"], "id": "second"}
     for name, given in wrong.items():
@@ -106,7 +106,7 @@ async def test_a_file_and_a_folder_of_somebody_else_are_refused(tmp_path):
         await add_one(tmp_path)
 
 
-async def test_a_torn_journal_is_mended_and_a_damaged_or_missing_one_is_named(tmp_path):
+async def test_a_torn_journal_is_fixed_and_a_damaged_or_missing_one_is_reported(tmp_path):
     await add_one(tmp_path)
     journal = tmp_path / "coordinator/journal"
     journal.write_bytes(journal.read_bytes() + b"CJB1 half")
@@ -141,7 +141,7 @@ def test_a_folder_of_keys_init_stands_for_its_settings_and_the_program_s_own_win
     assert (config.store, config.secret_file) == (str(folder / "store"), str(folder / "cluster.secret"))
 
 
-async def test_a_growth_that_fails_leaves_the_folder_usable(tmp_path):
+async def test_a_failed_conversion_to_a_cluster_leaves_the_folder_usable(tmp_path):
     await add_one(tmp_path / "shop")
     (tmp_path / "shared/shop").mkdir(parents=True)
     grow = [

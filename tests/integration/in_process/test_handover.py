@@ -123,7 +123,7 @@ async def world(request, tmp_path):
 
 
 @pytest.mark.parametrize(("name", "disk"), [("a", "disk"), ("a", "new disk"), ("pod-2", "new disk")])
-async def test_agents_go_on_with_state_tokens_and_what_was_sent_meanwhile(world, name, disk):
+async def test_agents_continue_with_state_tokens_and_what_was_sent_meanwhile(world, name, disk):
     await world.leave("a")
     for number in (2, 3):
         await world.b.ingest("book/b", Note(number, to="book/a"))
@@ -144,7 +144,7 @@ async def test_new_code_migrates_the_state_and_nothing_is_logged_as_wrong(world,
     assert [each.message for each in caplog.records if each.levelno >= logging.WARNING] == []
 
 
-async def test_code_that_does_not_fit_costs_nothing(world, caplog):
+async def test_incompatible_code_costs_nothing(world, caplog):
     await world.leave("a")
     await world.start("a", WithoutMigration("a"), wait=False)
     await until(lambda: "cannot load the agents handed over by a" in caplog.text)
@@ -155,7 +155,7 @@ async def test_code_that_does_not_fit_costs_nothing(world, caplog):
     assert world.state.incarnation == 1
 
 
-async def test_a_timer_runs_on(world):
+async def test_a_timer_continues_across_a_handover(world):
     await world.a.ingest("book/a", Note(2, "later"))
     await world.leave("a")
     await world.start("a", Book("a"))
@@ -228,7 +228,7 @@ async def test_a_step_at_a_host_in_between_is_not_repeated_after_a_rollback_to_b
     assert again.agents[0].charged == [3]
 
 
-async def test_a_stopped_agent_starts_again_with_mended_code(world):
+async def test_a_stopped_agent_starts_again_with_fixed_code(world):
     broken = await world.start("c", Broken("c"))
     await broken.ingest("book/c", Note(5))
     await until(lambda: broken._driver.roster.hosts[0].dead)
@@ -272,7 +272,7 @@ async def test_agents_of_one_participant_may_go_to_several_with_the_messages_tha
     await world.has("a", 1, 2, 3, 4)
 
 
-async def test_input_that_a_participant_without_agents_holds_goes_on_once(world):
+async def test_input_that_a_participant_without_agents_holds_continues_once(world):
     gate = await world.start("gate")
     await gate.ingest("book/a", Note(2))
     await world.leave("a")
@@ -362,7 +362,7 @@ async def test_a_fork_has_the_suspended_agents(world):
     assert [report.findings for report in verify_all(target, KEYS)] == [()]
 
 
-async def test_without_an_epoch_the_wait_ends_and_says_what_follows(world):
+async def test_without_an_epoch_the_wait_ends_and_reports_the_consequences(world):
     await world.kill("b")
     with pytest.raises(TimeoutError, match=r"a has not left within 0\.2 s: no epoch has saved its agents"):
         await world.a.leave(timeout=0.2)

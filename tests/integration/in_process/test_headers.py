@@ -68,7 +68,7 @@ def seen(cluster):
 
 
 @pytest.mark.parametrize("durability", ["epoch", "turn"])
-async def test_all_that_comes_of_an_input_has_them_through_sleep_and_a_crash(tmp_path, durability):
+async def test_headers_propagate_from_an_input_through_sleep_and_a_crash(tmp_path, durability):
     async with Cluster([], [], hosts=[Relay], idle_after=60, local=str(tmp_path), durability=durability) as cluster:
         await cluster.call(
             "relay/a", Note("spread"), token="order-1", headers={"Tenant": "acme", "traceparent": PARENT}

@@ -95,7 +95,7 @@ def ends(cleancut):
 RAN, RECORDED = ("ran", 1, None), ("recorded", 0, None)
 
 
-async def test_each_way_to_an_end_is_told_apart_and_counts_the_real_calls(folder, cleancut, ends):
+async def test_each_step_outcome_is_distinguished_and_counts_actual_calls(folder, cleancut, ends):
     async with Participant(hosts=[Payout], folder=folder) as desk:
         for way in ("busy", "doubt resolved", "keyed"):
             await desk.call("payout/a", Pay(way), token=way)
@@ -152,7 +152,7 @@ async def test_after_a_restore_the_calls_that_did_not_happen_still_count(folder,
         assert CALLS["late"] == calls
 
 
-async def test_it_says_who_has_retried_dropped_resumed_or_cancelled(folder, cleancut, ends):
+async def test_history_records_who_retried_dropped_resumed_or_cancelled(folder, cleancut, ends):
     async with Participant(hosts=[Payout, Strict], folder=folder) as desk:
         for agent in ("payout/retried", "payout/dropped", "strict/a"):
             await desk.ingest(agent, Pay("broken"), token=agent)

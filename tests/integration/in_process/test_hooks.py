@@ -144,7 +144,7 @@ async def test_a_hook_sees_the_handlers_error_and_cannot_swallow_it(form):
     assert tracer.ended == [("/a", "KeyError")]
 
 
-async def test_steps_side_by_side_each_have_their_own_span_inside_of_their_turn():
+async def test_steps_in_parallel_each_have_their_own_span_inside_of_their_turn():
     tracer, both, found = Tracer(), asyncio.Barrier(2), []
 
     async def search(word, *, pages):
@@ -281,7 +281,7 @@ async def test_a_turn_that_is_abandoned_before_its_task_runs_leaves_its_hooks():
     assert participant.statistics()["hook_errors"] == 0
 
 
-async def test_hooks_of_a_program_with_a_folder_see_agents_on_demand(tmp_path):
+async def test_hooks_of_a_program_with_a_folder_see_on_demand_agents(tmp_path):
     tracer = Tracer()
     async with Participant(hosts=[Desk], folder=tmp_path, hooks=[tracer]) as participant:
         await participant.call("desk/ann", Awaits("a"))
@@ -315,7 +315,7 @@ class Asynchronous:
         ([Asynchronous()], "Asynchronous.step is async, and a hook cannot await"),
     ],
 )
-async def test_what_is_no_hook_is_refused_with_the_way_out(hooks, sentence, tmp_path):
+async def test_an_invalid_hook_is_refused_with_the_remedy(hooks, sentence, tmp_path):
     with pytest.raises(ConfigError, match=sentence):
         Participant(Desk(), folder=tmp_path, hooks=hooks)
     with pytest.raises(ConfigError, match=sentence):

@@ -42,7 +42,7 @@ async def sub_agent(topic: str) -> list[str]:
 
 
 @pytest.mark.parametrize("how", WAYS)
-async def test_sub_agents_side_by_side_go_on_where_they_were(tmp_path, how):
+async def test_sub_agents_in_parallel_continue_where_they_were(tmp_path, how):
     async def body(_agent, ctx):
         found = await asyncio.gather(*(ctx.step(sub_agent, topic, idempotent=True) for topic in ("quick", "slow")))
         return found, await ctx.step(pay, "same"), await ctx.call("desk/d", Note("same"))
@@ -103,7 +103,7 @@ async def test_a_step_that_runs_again_sees_its_races_and_errors_as_before(tmp_pa
         assert await still_open(cluster) == []
 
 
-async def test_a_call_deep_inside_finished_steps_is_made_again_after_a_rollback_and_their_results_stand(tmp_path):
+async def test_a_rollback_repeats_a_nested_call_but_keeps_finished_step_results(tmp_path):
     async def tool():
         await current().call("desk/d", Note(await current().step(pay, "once")))
 
@@ -330,6 +330,6 @@ async def test_threads_that_wait_for_people_do_not_use_up_their_pool(tmp_path, m
         await until(lambda: cluster[W].results == ["{'yes'}"])
 
 
-async def test_a_step_that_a_thread_does_not_await_is_named(tmp_path, caplog):
+async def test_a_step_that_a_thread_does_not_await_is_reported(tmp_path, caplog):
     await run(lambda _, ctx: asyncio.to_thread(lambda: ctx.step(pay, "lost").close()), tmp_path)
     assert "In a thread, write ctx.blocking.step" in caplog.text

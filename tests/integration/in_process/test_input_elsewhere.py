@@ -61,7 +61,7 @@ class Held:
 
 
 @pytest.mark.parametrize("durability", ["epoch", "turn"])
-async def test_given_again_at_the_new_host_after_the_first_has_replayed_it(tmp_path, durability):
+async def test_input_resent_after_the_old_host_replays_it_is_handled_once(tmp_path, durability):
     async with made(tmp_path, durability=durability) as cluster:
         before = await cluster.epoch()
         await cluster.send("till/a", Pay(5), token="t")
@@ -80,7 +80,7 @@ async def test_given_again_at_the_new_host_after_the_first_has_replayed_it(tmp_p
 
 
 @pytest.mark.parametrize("durability", ["epoch", "turn"])
-async def test_given_again_at_the_new_host_before_the_first_has_replayed_it(tmp_path, durability):
+async def test_input_resent_before_the_old_host_replays_it_is_handled_once(tmp_path, durability):
     async with made(tmp_path, durability=durability) as cluster:
         before = await cluster.epoch()
         await cluster.send("till/a", Pay(5), token="t")
@@ -100,7 +100,7 @@ async def test_given_again_at_the_new_host_before_the_first_has_replayed_it(tmp_
 
 
 @pytest.mark.parametrize("durability", ["epoch", "turn"])
-async def test_an_epoch_and_who_has_the_agent_after_it_know_what_came_over_a_channel(tmp_path, durability):
+async def test_forwarded_input_is_deduplicated_after_a_restore(tmp_path, durability):
     async with made(tmp_path, names="abc", durability=durability) as cluster:
         before = await cluster.epoch()
         await cluster.send("till/a", Pay(5), token="t")
@@ -121,7 +121,7 @@ async def test_an_epoch_and_who_has_the_agent_after_it_know_what_came_over_a_cha
         assert cluster.participants["p3"].statistics()["inputs_repeated"] == 1
 
 
-async def test_who_goes_on_from_its_log_of_turns_knows_what_came_over_a_channel(tmp_path):
+async def test_forwarded_input_is_deduplicated_after_turn_log_recovery(tmp_path):
     async with made(tmp_path, durability="turn") as cluster:
         before = await cluster.epoch()
         await cluster.send("till/a", Pay(5), token="t")
@@ -144,7 +144,7 @@ async def test_who_goes_on_from_its_log_of_turns_knows_what_came_over_a_channel(
         assert sorted(one.agents[0].seen) == [5, 6, 7]
 
 
-async def test_what_its_own_log_brings_after_it_came_over_a_channel_is_logged_once_as_a_turn(tmp_path):
+async def test_input_both_forwarded_and_replayed_is_logged_as_one_turn(tmp_path):
     async with made(tmp_path, durability="turn") as cluster:
         before = await cluster.epoch()
         await cluster.participants["p1"].ingest("till/b", Pay(5), token="t")
@@ -170,7 +170,7 @@ async def test_what_its_own_log_brings_after_it_came_over_a_channel_is_logged_on
         assert cluster.participants["p2"].agents[0].seen == [5]
 
 
-async def test_what_was_on_its_way_at_the_cut_and_had_come_by_another_way_comes_once(tmp_path):
+async def test_duplicate_input_in_flight_at_the_cut_is_delivered_once(tmp_path):
     async with made(tmp_path) as cluster:
         one, two = cluster.participants["p1"], cluster.participants["p2"]
         await two.ingest("till/b", Pay(5), token="t")
@@ -191,7 +191,7 @@ async def test_what_was_on_its_way_at_the_cut_and_had_come_by_another_way_comes_
         assert (await two.ingest("till/b", Pay(6), token="u")).duplicate
 
 
-async def test_what_waits_for_an_agent_that_nobody_hosts_is_not_had_by_who_took_it(tmp_path):
+async def test_input_for_an_unhosted_agent_is_not_marked_as_seen(tmp_path):
     async with made(tmp_path) as cluster:
         one = cluster.participants["p1"]
         await one.ingest("till/c", Pay(5), token="t")
@@ -223,7 +223,7 @@ async def test_a_token_that_came_with_something_else_at_another_participant_is_n
         assert [each.reason for each in cluster.dead_letters] == [CAME_OTHERWISE]
 
 
-async def test_an_agent_that_came_back_under_another_name_has_what_it_had(tmp_path):
+async def test_a_renamed_agent_remembers_its_seen_inputs(tmp_path):
     async with made(tmp_path) as cluster:
         before = await cluster.epoch()
         for token, cents in (("t", 5), ("u", 6)):

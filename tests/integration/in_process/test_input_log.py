@@ -199,7 +199,7 @@ async def test_a_rollback_in_the_same_process_brings_back_what_came_after_the_cu
     await closed(desk)
 
 
-async def test_what_comes_while_a_restore_runs_waits_and_enters_behind_what_comes_again(tmp_path):
+async def test_input_during_a_restore_is_queued_behind_replayed_input(tmp_path):
     desk = await joined(tmp_path)
     for number in range(3):
         await desk.add(number)
@@ -212,7 +212,7 @@ async def test_what_comes_while_a_restore_runs_waits_and_enters_behind_what_come
     await closed(desk)
 
 
-async def test_a_cut_in_the_middle_of_what_comes_again_has_exactly_what_has_entered(tmp_path):
+async def test_a_cut_during_replay_holds_exactly_the_delivered_input(tmp_path):
     desk = await joined(tmp_path)
     await asyncio.gather(*(desk.add(number) for number in range(900)))
     cuts = []
@@ -483,7 +483,7 @@ async def test_a_savepoint_can_be_gone_back_to_after_any_number_of_epochs_and_in
     await closed(again)
 
 
-async def test_a_life_that_goes_on_notes_where_its_membership_began_if_the_one_before_had_not(tmp_path):
+async def test_a_resumed_process_records_a_missing_membership_start(tmp_path):
     """It died before it could; a rollback to an epoch without it brings back all that came from there on, entered or
     not.
     """
@@ -504,7 +504,7 @@ async def test_a_life_that_goes_on_notes_where_its_membership_began_if_the_one_b
         assert once_more.input_log._log.next == end
 
 
-async def test_who_dies_just_after_it_has_joined_without_agents_leaves_its_input_to_the_next_process(tmp_path):
+async def test_a_participant_that_dies_just_after_joining_without_agents_keeps_its_input(tmp_path):
     async with await joined(tmp_path, newest_epoch=3) as desk:
         await desk.add("a", token="a")
     back = Ancestry(incarnation=2, through=((1, 3),))
@@ -521,7 +521,7 @@ async def test_who_dies_just_after_it_has_joined_without_agents_leaves_its_input
         assert second.entered == ["a"]
 
 
-async def test_who_was_away_while_all_went_back_to_an_epoch_without_it_brings_its_input_back_and_once(tmp_path):
+async def test_a_participant_absent_from_a_rollback_replays_its_input_once(tmp_path):
     """It begins anew: what it had acknowledged has not happened. What enters from then on is of this membership."""
     async with await joined(tmp_path, newest_epoch=3) as desk:
         await desk.add("a", token="a")
@@ -553,7 +553,7 @@ async def test_who_was_away_while_all_went_back_to_an_epoch_without_it_brings_it
 
 
 @pytest.mark.parametrize("ancestry", [None, Ancestry(incarnation=2, through=((1, 5),))], ids=["unknown", "left before"])
-async def test_who_begins_anew_replays_nothing_of_a_membership_that_counts(tmp_path, ancestry):
+async def test_who_restarts_replays_nothing_of_a_membership_that_counts(tmp_path, ancestry):
     async with await joined(tmp_path, newest_epoch=3) as desk:
         await desk.add("a")
     async with Desk(tmp_path) as later:
@@ -624,7 +624,7 @@ async def test_the_cut_of_an_epoch_is_noted_only_as_long_as_it_is_open(tmp_path)
         await again.input_log.noted(3)
 
 
-async def test_who_missed_one_rollback_and_comes_in_with_the_next_brings_its_input_back(tmp_path):
+async def test_a_participant_that_missed_one_rollback_and_comes_in_with_the_next_brings_its_input_back(tmp_path):
     """The next one goes to an epoch that is newer than its membership, and in which it never was."""
     async with await joined(tmp_path, newest_epoch=3) as desk:
         await desk.add("a")

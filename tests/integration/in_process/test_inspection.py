@@ -73,7 +73,7 @@ def made(name: str) -> Agent:
     return Other(name)
 
 
-async def test_code_is_told_once_per_class_also_of_kinds_that_can_be_taken_from_others() -> None:
+async def test_code_is_reported_once_per_class_also_of_kinds_that_can_be_taken_from_others() -> None:
     async with Cluster(Buyer("main"), sinks=[MemorySink("receipts")]) as cluster:
         answer = await asked(cluster, 0, factories={"buyer": Buyer, "other": Other, "made": made})
         assert [code.kind for code in answer.codes] == ["buyer", "other"]
@@ -95,7 +95,7 @@ class Broken(MemorySink):
         raise OSError("the disk is gone")
 
 
-async def test_a_sink_that_cannot_tell_is_noted_and_holds_up_nothing() -> None:
+async def test_a_sink_that_cannot_tell_is_noted_and_blocks_nothing() -> None:
     async with Cluster(Buyer("main"), sinks=[MemorySink("receipts")]) as cluster:
         answer = await asked(cluster, 0, sinks=[Mute("mute"), Broken("broken")], steps=None)
         assert (answer.outputs_count, answer.effects_count) == (None, None)

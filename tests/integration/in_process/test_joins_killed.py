@@ -317,7 +317,7 @@ def epoch_due(epoch: EpochView, clock: ManualClock) -> int:
 
 
 @pytest.mark.thorough
-async def test_a_brother_that_takes_the_process_down_around_the_end_of_a_charge_charges_once_and_joins_once() -> None:
+async def test_a_sibling_crash_during_a_charge_still_charges_once_and_joins_once() -> None:
     """A2: 101 moments from 50 ms before the end of Pay to 50 ms behind it, and 99 at its very end, between any two
     turns.
     """

@@ -145,7 +145,7 @@ async def test_the_results_of_one_turn_are_bounded(monkeypatch):
     assert "several turns" in await refusal(work)
 
 
-async def test_a_codec_that_raises_ends_its_step_and_one_that_is_missing_is_named():
+async def test_a_codec_that_raises_ends_its_step_and_one_that_is_missing_is_reported():
     def share() -> Fraction:
         return Fraction(1, 3)
 

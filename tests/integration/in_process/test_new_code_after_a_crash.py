@@ -53,14 +53,14 @@ async def deposit(participant, amount, *, crash=False, agent="account/ann"):
 
 
 @pytest.mark.parametrize("crashes", [False, True], ids=["in an epoch", "only in the log"])
-async def test_seven_euros_become_700_cents(program, crashes):
+async def test_logged_state_is_migrated_from_euros_to_cents(program, crashes):
     await deposit(program(Euros), 5, crash=crashes)
     assert await deposit(program(Euros), 2, crash=True) == 7
     assert await deposit(program(Cents), 1, crash=True) == 701
     assert await deposit(program(Cents), 1) == 702
 
 
-async def test_older_code_is_refused_and_the_log_waits_for_code_that_fits(program):
+async def test_older_code_is_refused_and_the_log_waits_for_compatible_code(program):
     await deposit(program(Euros), 7)
     await deposit(program(Cents), 1, crash=True)
     with pytest.raises(RecoveryError, match=r"account/ann: it needs code with state_version 2.*Start compatible code"):
@@ -85,7 +85,7 @@ async def test_a_program_with_other_agents_and_kinds_keeps_the_logged_turns(tmp_
     assert await deposit(Participant(Cents("ann"), Cents("eve"), folder=tmp_path / "bank"), 0) == 700
 
 
-async def test_a_renamed_kind_keeps_its_agents_over_a_crash_and_a_twin_is_warned_of(tmp_path, caplog):
+async def test_a_renamed_kind_keeps_its_agents_over_a_crash_and_a_twin_causes_a_warning(tmp_path, caplog):
     await deposit(Participant(hosts=[Euros], folder=tmp_path / "bank"), 7, crash=True)
     async with Participant(hosts=[Wallet], folder=tmp_path / "bank") as bank:
         assert await bank.call("account/ann", Deposit(0)) == 7

@@ -143,7 +143,7 @@ async def test_a_step_whose_object_cannot_be_compared_waits_for_a_person(body):
     ],
     ids=["another record", "once", "repeatable", "the same record", "the agent"],
 )
-async def test_nobody_is_asked_where_it_is_known_or_does_no_harm(body, done, receipt):
+async def test_a_known_or_harmless_step_needs_no_operator(body, done, receipt):
     World.body = body
     async with Cluster(Till("a")) as cluster:
         await bob_overtakes_ann(cluster)
@@ -202,7 +202,7 @@ async def test_a_step_that_is_renamed_after_a_failed_attempt_is_left_over(old, n
 @pytest.mark.parametrize(
     "as_step", [lambda ctx, function: ctx.step(function, "ann"), lambda _, function: once(function)("ann")]
 )
-async def test_a_retry_may_take_another_way_if_the_code_is_the_same(as_step):
+async def test_a_retry_may_take_another_path_if_the_code_is_the_same(as_step):
     async with Cluster(Till("a")) as cluster:
         await fail_then_deploy(cluster, lambda ctx, _: as_step(ctx, charge), lambda ctx, _: as_step(ctx, charge_card))
         assert World.done == ["ann", "ann"]
@@ -254,7 +254,7 @@ async def test_a_retry_asks_the_first_service_again_unless_its_fallback_may_have
         )
 
 
-async def test_a_caught_error_stays_if_a_finished_step_rests_on_it():
+async def test_a_caught_error_stays_if_a_finished_step_depends_on_it():
     async def down() -> None:
         raise NotDone
 

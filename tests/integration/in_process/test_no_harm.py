@@ -112,7 +112,7 @@ async def test_an_exit_in_a_tool_is_the_failure_of_its_message(message):
         assert "SystemExit(2) in ArgumentParser.exit" in letter.reason
 
 
-async def test_so_is_one_in_the_codec_of_a_step(monkeypatch):
+async def test_an_exit_in_a_step_codec_fails_its_message(monkeypatch):
     monkeypatch.setitem(WAYS, "codec", lambda ctx: ctx.step(int, codec=Codec(sys.exit, int)))
     async with Cluster(Tools("main")) as cluster:
         await cluster.send("tools/main", Awaits("codec"))
@@ -120,7 +120,7 @@ async def test_so_is_one_in_the_codec_of_a_step(monkeypatch):
         assert "its codec raised SystemExit" in cluster.dead_letters[0].reason
 
 
-async def test_an_exit_in_the_constructor_of_an_agent_on_demand_holds_up_only_that_agent(tmp_path):
+async def test_an_exit_in_the_constructor_of_an_on_demand_agent_blocks_only_that_agent(tmp_path):
     def make(name):
         if name == "bad":
             tool()
@@ -294,9 +294,7 @@ async def test_the_limit_of_a_step_counts_from_when_it_has_a_thread(limit, hangs
 
 
 @pytest.mark.parametrize("in_step", [False, True])
-async def test_a_turn_that_takes_all_threads_of_asyncio_holds_up_no_step_of_another_agent(
-    in_step, tmp_path, monkeypatch
-):
+async def test_a_turn_that_takes_all_threads_of_asyncio_blocks_no_step_of_another_agent(in_step, tmp_path, monkeypatch):
     taken, free = threading.Event(), threading.Event()
 
     async def hang():
@@ -355,7 +353,7 @@ class Helper(Agent, kind="helper"):
 
 
 @pytest.mark.parametrize("boss", ["boss", "strict"])
-async def test_an_on_start_that_calls_its_caller_names_the_circle_and_both_work_on(boss, tmp_path, caplog):
+async def test_an_on_start_that_calls_its_caller_names_the_cycle_and_both_work_on(boss, tmp_path, caplog):
     async with Participant(hosts=[Boss, StrictBoss, Helper], folder=tmp_path / "team") as team:
         job = asyncio.create_task(team.call(f"{boss}/main", Awaits(f"helper/{boss}"), timeout=30))
         (outcome,) = await asyncio.gather(job, return_exceptions=True)

@@ -112,7 +112,7 @@ CHANGING = {
 
 
 @pytest.mark.parametrize("how", CHANGING)
-async def test_a_step_that_changes_state_is_named(how, tmp_path, caplog):
+async def test_a_step_that_changes_state_is_reported(how, tmp_path, caplog):
     field, turn = CHANGING[how]
     async with Participant(chat_with(turn), folder=tmp_path) as team:
         await team.call("chat/a", Go(), timeout=30)
@@ -132,7 +132,7 @@ class Memory:
         ("", lambda agent: agent.cache.append("x")),
     ],
 )
-async def test_so_is_one_that_changes_what_its_agent_captures_by_itself(field, change, tmp_path, caplog):
+async def test_a_step_that_changes_captured_state_is_reported(field, change, tmp_path, caplog):
     class Own(Agent, kind="own"):
         def __init__(self, name):
             super().__init__(name)
@@ -215,7 +215,7 @@ def bank_with(field, paid, *, timer):
 
 
 @pytest.mark.parametrize("timer", [True, False], ids=["timer", "recorded result"])
-async def test_a_renamed_field_is_named(timer, tmp_path, caplog, monkeypatch):
+async def test_a_renamed_field_is_reported(timer, tmp_path, caplog, monkeypatch):
     monkeypatch.setattr("participant.runtime.lifecycle.lifecycle.LEAVE_SECONDS", 3)
     paid = []
     async with Participant(bank_with("amount", paid, timer=timer), folder=tmp_path) as team:
@@ -292,7 +292,7 @@ async def test_a_step_of_on_restored_is_done_at_each_rollback_unless_its_key_is_
     assert found == EACH_TIME
 
 
-async def test_it_is_done_at_each_restart(tmp_path):
+async def test_a_step_of_on_restored_runs_at_each_restart(tmp_path):
     mailer, found = mailer_class(), []
     for _ in range(4):
         async with Participant(mailer("a"), folder=tmp_path) as team:
@@ -300,7 +300,7 @@ async def test_it_is_done_at_each_restart(tmp_path):
     assert found[1:] == EACH_TIME
 
 
-async def test_it_is_done_at_each_waking(tmp_path):
+async def test_a_step_of_on_restored_runs_at_each_wake(tmp_path):
     found = []
     async with Participant(hosts=[mailer_class()], folder=tmp_path, idle_after=0.05) as team:
         for _ in range(4):
@@ -373,7 +373,7 @@ async def test_what_a_task_does_after_its_turn_is_named_unless_that_turn_has_fai
     assert [said in each for each in warnings] == ([True] if said and not fails else [])
 
 
-async def test_so_is_a_step_that_was_started_and_not_awaited(caplog):
+async def test_a_step_that_is_never_awaited_is_reported(caplog):
     tasks = []
     warn_once.cache_clear()
 

@@ -71,7 +71,7 @@ async def test_a_copy_from_before_an_epoch_has_all_of_that_epoch_and_doubts_its_
     assert CHARGED == {(ANN, 1): 1, (ANN, 0): 1}
 
 
-async def test_a_copy_from_after_the_newest_epoch_lacks_what_the_leader_has_heard_of(shop):
+async def test_a_copy_newer_than_the_last_epoch_is_detected_by_the_leaders_records(shop):
     shop.copy()
     await shop.give(2, "charge")
     await shop.heard()
@@ -130,7 +130,7 @@ async def test_a_copy_that_lacks_nothing_is_the_folder(shop, caplog):
 
 
 @pytest.mark.parametrize("ends", ["crash", "leave"])
-async def test_an_empty_folder_is_an_alert_unless_the_participant_had_left_in_order(shop, caplog, ends):
+async def test_an_empty_folder_is_an_alert_unless_the_participant_had_left_gracefully(shop, caplog, ends):
     await shop.give(2, "")
     await getattr(shop, ends)("a")
     shutil.rmtree(shop.folder / "disk")
@@ -152,5 +152,5 @@ async def test_an_empty_folder_is_an_alert_unless_the_participant_had_left_in_or
         (Written(session=6), True),
     ],
 )
-def test_what_a_folder_lacks(known, lacks):
+def test_data_missing_from_a_folder_is_detected(known, lacks):
     assert Written(session=5, epoch=3, inputs=10, effects=7).lacks(known) == lacks

@@ -181,7 +181,7 @@ async def test_a_shard_that_needs_its_hosts_own_effect_ledger_stays_and_waits_fo
     assert CHARGED.total() == 1
 
 
-async def test_an_agent_that_no_epoch_holds_doubts_its_steps_at_another_host(world):
+async def test_an_unsaved_agent_doubts_its_steps_at_another_host(world):
     await world.host("a")
     door = await world.start("door", messages=[Note])
     epoch = await world.coordinator.epoch()
@@ -219,7 +219,7 @@ async def test_declared_agents_keep_their_state_when_their_kind_begins_on_demand
     late._lifetime.failure = None
 
 
-async def test_an_agent_that_cannot_be_made_holds_up_nobody_and_keeps_its_messages(world):
+async def test_an_agent_that_cannot_be_made_blocks_nobody_and_keeps_its_messages(world):
     first = await world.host("a", hosts=[Picky])
     await first.ingest(LOW, Note(1))
     assert await first.call("customer/7", Note(2)) == 1
@@ -305,6 +305,6 @@ class Needy(Agent):
 @pytest.mark.parametrize(
     ("hosts", "why"), [(Customer, "not a list"), (["customer"], "not an agent class"), ([Needy], "from its name alone")]
 )
-def test_what_cannot_be_hosted_is_refused_at_once(tmp_path, hosts, why):
+def test_unhostable_kinds_are_refused_immediately(tmp_path, hosts, why):
     with pytest.raises(ConfigError, match=why):
         Participant(hosts=hosts, folder=tmp_path)

@@ -129,7 +129,7 @@ def spans(monkeypatch):
     return made
 
 
-async def test_a_long_turn_with_tools_side_by_side_and_a_question_is_one_tree(spans):
+async def test_a_long_turn_with_tools_in_parallel_and_a_question_is_one_tree(spans):
     with spans.tracer.start_as_current_span("start"):
         cluster = await Cluster(Planner("main"), Shop("main"), hooks=spans.hooks).__aenter__()
     try:
@@ -163,7 +163,7 @@ async def test_a_long_turn_with_tools_side_by_side_and_a_question_is_one_tree(sp
     assert told([flight], "recorded", "again", "outcome", "attempt") == [(False, False, "done", 1)]
 
 
-async def test_a_turn_that_runs_again_is_told_apart_and_has_not_diverged(spans):
+async def test_a_turn_that_runs_again_is_distinguished_and_has_not_diverged(spans):
     async with Cluster(Planner("main"), Shop("main"), hooks=spans.hooks) as cluster:
         await cluster.call("planner/main", Price())
     turns, steps = spans.named("Planner.on_price"), spans.named("step flaky")
@@ -192,7 +192,7 @@ async def test_after_a_rollback_a_turn_has_the_same_trace_and_the_next_incarnati
     ] * 2
 
 
-async def test_what_a_sampler_leaves_out_is_left_out_whole():
+async def test_an_unsampled_trace_is_omitted_entirely():
     from opentelemetry.sdk.trace.sampling import ALWAYS_OFF, ParentBased
 
     spans = Spans(sampler=ParentBased(ALWAYS_OFF))
@@ -256,7 +256,7 @@ asyncio.run(main())
 """
 
 
-def test_a_turn_goes_on_in_its_trace_after_a_kill(tmp_path):
+def test_a_turn_continues_in_its_trace_after_a_kill(tmp_path):
     def run(how):
         ended = subprocess.run(
             [sys.executable, "-c", PROGRAM, tmp_path, how], capture_output=True, text=True, check=False

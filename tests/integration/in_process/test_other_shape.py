@@ -37,7 +37,7 @@ def seen(cluster: Cluster) -> dict[str, list[int]]:
     return {name: list(cluster[f"account/{name}"].seen) for name in NAMES}
 
 
-async def test_restored_on_two_and_on_twelve_hosts_what_was_taken_on_six():
+async def test_a_snapshot_of_six_hosts_restores_on_two_and_on_twelve():
     groups = [[Account(NAMES[number]), Account(NAMES[number + 6])] for number in range(6)]
     async with Cluster(*groups, *([] for _ in range(6)), messages=[Got]) as cluster:
         epoch = await busy_cut(cluster)

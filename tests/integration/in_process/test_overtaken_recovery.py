@@ -16,7 +16,7 @@ class Clerk(Agent, kind="clerk"):
     pass
 
 
-async def test_it_ends_as_fenced_and_does_not_put_the_newer_log_aside(tmp_path, monkeypatch):
+async def test_an_overtaken_recovery_is_fenced_and_keeps_the_newer_log(tmp_path, monkeypatch):
     async def begun_anew(*_):
         with contextlib.closing(LocalFolder(tmp_path, "p1")) as newer:
             newer.take_over(Life(9, 9))

@@ -99,7 +99,7 @@ async def test_handlers_that_never_await_run_without_a_task() -> None:
         assert set(cluster["counter/main"].tasks) == {None}
 
 
-async def test_whoever_drives_the_turns_is_in_none_afterwards() -> None:
+async def test_the_turn_context_does_not_leak_to_the_driver() -> None:
     """A driver that calls the pump from a context of its own must not look like a task of the last turn."""
     async with Cluster(Counter("main")) as cluster:
         participant = cluster.participant_of("counter/main")
@@ -398,7 +398,7 @@ async def test_a_task_that_outlives_its_turn_has_no_part_in_the_next_one(start: 
     assert "outside of a turn" in agent.refused[0]
 
 
-async def test_a_handler_that_will_not_be_cancelled_does_not_hold_up_the_end(
+async def test_a_handler_that_will_not_be_cancelled_does_not_block_the_end(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr("participant.runtime.base.tasks.CANCEL_SECONDS", 0.01)

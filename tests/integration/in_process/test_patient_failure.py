@@ -90,7 +90,7 @@ async def test_idle_says_what_only_waits_for_its_retry(service, caplog) -> None:
 
 
 @pytest.mark.parametrize("policy", [Books.failure, Retry(attempts=9, backoff=Backoff(first=1))])
-async def test_a_restore_goes_on_counting_and_keeps_the_order(service, monkeypatch, policy) -> None:
+async def test_a_restore_continues_counting_and_keeps_the_order(service, monkeypatch, policy) -> None:
     monkeypatch.setattr(Books, "failure", policy)
     async with Cluster(Till("main"), Books("main")) as cluster:
         for cents in (1, 2):
@@ -109,7 +109,7 @@ async def test_a_restore_goes_on_counting_and_keeps_the_order(service, monkeypat
         assert cluster["books/main"].paid == [1, 2]
 
 
-async def test_the_log_of_turns_keeps_what_waits_and_how_often_it_has_failed(service, tmp_path) -> None:
+async def test_the_turn_log_keeps_what_waits_and_how_often_it_has_failed(service, tmp_path) -> None:
     async with Cluster(Till("main"), Books("main"), local=str(tmp_path), durability="turn") as cluster:
         for cents in (1, 2):
             await cluster.send("till/main", Pay(cents))
@@ -127,7 +127,7 @@ async def test_the_log_of_turns_keeps_what_waits_and_how_often_it_has_failed(ser
         assert cluster["books/main"].paid == [1, 2]
 
 
-async def test_who_leaves_in_order_takes_no_message_along_that_waits_for_its_retry(service) -> None:
+async def test_a_graceful_leave_loses_no_message_awaiting_a_retry(service) -> None:
     async with Cluster(Books("main")) as cluster:
         await cluster.send("books/main", Pay(1))
         await cluster.idle()

@@ -35,7 +35,7 @@ class Registry(Agent, kind="registry"):
         return self.api
 
 
-async def test_they_travel_change_in_place_and_come_back_from_an_epoch(tmp_path):
+async def test_protobuf_values_can_be_sent_mutated_and_restored(tmp_path):
     async with Cluster(Registry("a"), sinks=[MemorySink("seen")], local=str(tmp_path)) as cluster:
         await cluster.send("registry/a", Method(name="buy"), token="t")
         await cluster.idle()
@@ -48,7 +48,7 @@ async def test_they_travel_change_in_place_and_come_back_from_an_epoch(tmp_path)
         assert cluster["registry/a"].methods["buy"] == Method(name="buy", request_streaming=True)
 
 
-def test_they_stand_in_other_values_and_keep_fields_of_a_newer_schema():
+def test_protobuf_values_nest_and_keep_unknown_fields():
     pair = Pair(Method.FromString(b"\x0a\x01a\xf8\x06\x07"), [Method(name="b"), Method()])
     copy = Schema(Pair).load(Schema(Pair).encode(pair, "a/b", "x"))
     assert copy == pair
@@ -56,12 +56,12 @@ def test_they_stand_in_other_values_and_keep_fields_of_a_newer_schema():
 
 
 @pytest.mark.parametrize(("declared", "given"), [(Method, Api(name="a")), (Method, {}), (object, Method())])
-def test_one_that_would_come_back_as_something_else_is_refused(declared, given):
+def test_a_protobuf_value_that_cannot_round_trip_is_refused(declared, given):
     with pytest.raises(Unsavable, match="declare"):
         Schema(declared).encode(given, "a/b", "x")
 
 
-def test_people_post_them_as_json():
+def test_protobuf_messages_can_be_posted_as_json():
     assert Schema(Method).decode_json(b'{"requestStreaming": true}') == Method(request_streaming=True)
     with pytest.raises(ValueError, match="nmae"):
         Schema(Method).decode_json(b'{"nmae": "a"}')

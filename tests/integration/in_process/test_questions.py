@@ -76,7 +76,7 @@ def published(cluster: Cluster) -> list[str]:
     return agent.published
 
 
-async def test_a_question_is_listed_answered_and_its_turn_goes_on():
+async def test_a_question_is_listed_answered_and_its_turn_continues():
     cluster = await asking()
     (question,) = cluster.questions()
     assert (question.agent, question.question, question.expires_in) == ("editor/main", "Publish news?", 60.0)
@@ -129,7 +129,7 @@ async def test_a_question_that_nobody_answers_expires_and_a_late_answer_is_told_
     await cluster.__aexit__(None, None, None)
 
 
-async def test_a_question_without_timeout_waits_for_ever():
+async def test_a_question_without_timeout_waits_forever():
     Editor.timeout = None
     cluster = await asking()
     await cluster.advance(10_000_000)
@@ -141,7 +141,7 @@ async def test_a_question_without_timeout_waits_for_ever():
     await cluster.__aexit__(None, None, None)
 
 
-async def test_the_agent_waits_with_its_later_messages_and_others_go_on():
+async def test_the_agent_waits_with_its_later_messages_and_others_continue():
     cluster = await asking(Editor("main"), Editor("other"))
     await cluster.send("editor/main", Publish("more"))
     await cluster.send("editor/other", Publish("else"))
@@ -176,7 +176,7 @@ async def test_asking_is_an_event():
         task.cancel()
 
 
-async def test_a_cut_holds_the_question_and_a_restore_goes_on_with_the_time_that_was_left():
+async def test_a_cut_holds_the_question_and_a_restore_continues_with_the_time_that_was_left():
     cluster = await asking()
     (before,) = cluster.questions()
     await cluster.advance(40)
@@ -197,7 +197,7 @@ async def test_a_cut_holds_the_question_and_a_restore_goes_on_with_the_time_that
     await cluster.__aexit__(None, None, None)
 
 
-async def test_where_the_ledger_is_lost_with_its_disk_the_epoch_has_what_was_finished_and_asked():
+async def test_the_epoch_preserves_steps_and_questions_if_the_ledger_disk_is_lost():
     """The agent comes back elsewhere, with a ledger that knows nothing."""
     cluster = await asking()
     epoch = await cluster.epoch()
@@ -296,7 +296,7 @@ async def test_an_answer_that_another_participant_is_given_is_noticed():
     await cluster.__aexit__(None, None, None)
 
 
-async def test_questions_and_steps_side_by_side_keep_their_places():
+async def test_questions_and_steps_in_parallel_keep_their_places():
     class Both(Agent, kind="both"):
         found = value(list[str])
 
@@ -332,7 +332,7 @@ async def test_questions_and_steps_side_by_side_keep_their_places():
         assert again.found == ["1", "work", "2"]
 
 
-async def test_a_question_that_reads_otherwise_when_it_is_asked_again_is_put_anew_or_diverges():
+async def test_a_reworded_question_is_asked_again_or_diverges():
     wordings: list[str] = []
     fails = [True]
 
@@ -366,7 +366,7 @@ async def test_a_question_that_reads_otherwise_when_it_is_asked_again_is_put_ane
         assert epoch.number == 1
 
 
-async def test_questions_that_make_no_sense_are_refused():
+async def test_questions_that_are_invalid_are_refused():
     class Bad(Agent, kind="bad"):
         failure = DeadLetter()
 

@@ -108,7 +108,7 @@ async def test_the_old_name_may_be_another_agent_s_that_the_epoch_does_not_hold(
         assert not cluster["account/a"].told
 
 
-async def test_back_at_the_start_work_is_told_by_the_first_name() -> None:
+async def test_after_a_rollback_to_the_start_work_keeps_the_original_agent_name() -> None:
     """It does all of its work again, and none of its effects."""
     Buyer.tokens.clear()
     async with Cluster([Customer("c")], [Buyer("old")]) as cluster:
@@ -124,7 +124,7 @@ async def test_back_at_the_start_work_is_told_by_the_first_name() -> None:
         assert [host.lineage for host in hosts] == ["buyer/old"]
 
 
-async def test_input_that_comes_again_is_for_whom_it_was_meant_by_a_name_that_others_have_since(tmp_path) -> None:
+async def test_replayed_input_reaches_its_original_agent_after_its_name_is_reused(tmp_path) -> None:
     """Two exchange their names. What came before that is for the other name now, and what came since is not."""
     Buyer.tokens.clear()
     async with Cluster([Buyer("a"), Buyer("b")], local=str(tmp_path)) as cluster:

@@ -101,7 +101,7 @@ def total(cluster: Cluster, *names: str) -> int:
     return sum(cluster[f"account/{name}"].balance for name in names)
 
 
-async def test_everybody_goes_back_and_goes_on() -> None:
+async def test_all_participants_roll_back_and_continue() -> None:
     async with Cluster(Account("a"), Account("b"), messages=[Got]) as cluster:
         await cluster.send("account/a", Pay("account/b", 30))
         await cluster.idle()
@@ -256,7 +256,7 @@ async def test_restore_of_a_restore_is_the_same() -> None:
         assert total(cluster, "a", "b") == 200
 
 
-async def test_newer_rollback_takes_the_place_of_one_that_runs() -> None:
+async def test_newer_rollback_replaces_one_that_runs() -> None:
     async with Cluster(Account("a"), Account("b"), messages=[Got]) as cluster:
         await cluster.send("account/a", Pay("account/b", 30))
         await cluster.idle()
@@ -285,7 +285,7 @@ async def test_object_that_is_corrupt_fails_the_restore_by_name() -> None:
 
 @pytest.mark.parametrize("what", ["epochs/", "snapshots/", "packs/"])
 @pytest.mark.parametrize("how", ["bit", "cut", "gone"])
-async def test_each_kind_of_object_that_rots_fails_the_restore_and_an_older_epoch_is_good(what, how):
+async def test_each_kind_of_object_that_is_corrupted_fails_the_restore_and_an_older_epoch_is_good(what, how):
     """D4: flip a bit of it, cut it short, lose it. What cannot be read is named, and nothing of it is taken."""
     async with Cluster(Account("a"), Account("b"), messages=[Got]) as cluster:
         good = await cluster.epoch()

@@ -157,7 +157,7 @@ async def test_of_two_limits_that_run_out_together_the_first_wins_however_long_i
 
 @pytest.mark.parametrize("how", HOW)
 @pytest.mark.parametrize("seed", [3, 7, 11])
-async def test_a_drawn_handler_sees_the_same_again(tmp_path, monkeypatch, how, seed):
+async def test_a_generated_handler_replays_deterministically(tmp_path, monkeypatch, how, seed):
     monkeypatch.setattr(drawn_handlers, "LEAVES", ("step", "closure", "default", "fails", "method", "time", "pause"))
 
     async def body(_agent, ctx, _go):
@@ -218,7 +218,7 @@ async def test_a_step_that_was_given_up_is_given_up_again_and_nobody_has_to_sett
 
 
 @pytest.mark.parametrize("stalls", [(1.1, 0), (0, 1.1)])
-async def test_a_limit_that_is_over_before_it_is_entered_counts_like_any_other(tmp_path, stalls):
+async def test_an_already_expired_timeout_replays_like_any_other(tmp_path, stalls):
     """The process stands still between two lines, as in a garbage collection. asyncio then sets no timer."""
     pauses = iter(stalls)
 
@@ -260,7 +260,7 @@ async def test_a_step_that_has_ended_while_another_lane_paused_comes_first_again
     assert World.seen[2:] == World.seen[:2]
 
 
-async def test_a_limit_is_held_back_until_the_turn_has_come_to_the_steps_that_it_had_done(tmp_path):
+async def test_a_timeout_is_deferred_until_replay_reaches_the_recorded_steps(tmp_path):
     """The first run goes straight, so it has written no trail. The second one is slower between two steps."""
 
     async def body(_agent, ctx, _go):
@@ -279,7 +279,7 @@ async def test_a_limit_is_held_back_until_the_turn_has_come_to_the_steps_that_it
     assert World.seen == ["receipt for in time"] * 2
 
 
-async def test_a_step_that_is_reached_sooner_than_before_takes_no_place_of_another(tmp_path):
+async def test_a_step_reached_earlier_in_replay_takes_no_other_steps_position(tmp_path):
     """The second run leaves out two pauses: one that had ended, and one that the limit had cut short."""
 
     async def other(ctx):
@@ -551,7 +551,7 @@ async def test_a_turn_that_takes_its_time_between_two_steps_keeps_the_order_of_w
     assert World.seen == [["receipt for quick", "slow"]] * 2
 
 
-async def test_a_pause_that_is_over_is_not_made_again(tmp_path):
+async def test_a_finished_sleep_is_not_repeated(tmp_path):
     pauses = [0.01, 3600]
 
     async def body(_agent, ctx, _go):
@@ -589,7 +589,7 @@ async def test_named_lanes_keep_their_results_when_their_tasks_begin_in_another_
     assert World.done == ["roll", "roll"]
 
 
-async def test_a_handler_that_goes_straight_finds_its_steps_in_any_order_and_writes_no_page(tmp_path):
+async def test_a_sequential_handler_matches_steps_in_any_order_and_writes_no_page(tmp_path):
     order = ["a", "b", "c"]
 
     async def body(_agent, ctx, _go):
@@ -606,7 +606,7 @@ async def test_a_handler_that_goes_straight_finds_its_steps_in_any_order_and_wri
 
 
 @pytest.mark.parametrize("ends", ["itself", "as a cause", "while it is handled", "in another error", "as a time limit"])
-async def test_what_has_ended_an_attempt_is_tried_again(tmp_path, ends):
+async def test_the_step_that_failed_an_attempt_is_retried(tmp_path, ends):
     async def flaky():
         World.done.append("tried")
         if len(World.done) > 1:
@@ -721,7 +721,7 @@ async def two_lambdas(_agent, ctx, _go):
     return await ctx.step(lambda: pay_by_card("o1"), key="o1")
 
 
-async def test_two_lambdas_with_one_key_do_not_share_a_result_in_silence(tmp_path):
+async def test_two_lambdas_with_one_key_do_not_share_a_result_silently(tmp_path):
     World.body = two_lambdas
     async with Cluster(Clerk("main"), local=str(tmp_path)) as cluster:
         await cluster.send("clerk/main", Go())
@@ -737,7 +737,7 @@ async def test_two_lambdas_with_one_key_do_not_share_a_result_in_silence(tmp_pat
     ("decision", "done", "receipt"),
     [(TakeRecorded(), ["o1"], "receipt for o1"), (DidNotHappen(), ["o1", "o1 by card"], "receipt for o1 by card")],
 )
-async def test_a_step_that_is_left_over_stops_a_new_one_until_a_person_decides(tmp_path, how, decision, done, receipt):
+async def test_an_unmatched_step_blocks_a_new_one_until_an_operator_decides(tmp_path, how, decision, done, receipt):
     function = [pay]
 
     async def body(_agent, ctx, _go):
@@ -759,7 +759,7 @@ async def test_a_step_that_is_left_over_stops_a_new_one_until_a_person_decides(t
     assert World.done == done
 
 
-async def test_that_holds_for_a_turn_that_others_have_come_before(tmp_path):
+async def test_an_unmatched_step_blocks_even_after_other_turns_ran_first(tmp_path):
     function = [pay]
 
     async def body(_agent, ctx, go):
@@ -779,7 +779,7 @@ async def test_that_holds_for_a_turn_that_others_have_come_before(tmp_path):
 
 
 @pytest.mark.parametrize("durability", ["epoch", "turn"])
-async def test_that_holds_however_often_and_however_far_the_cluster_goes_back(tmp_path, durability):
+async def test_an_unmatched_step_blocks_across_repeated_rollbacks(tmp_path, durability):
     function = [pay]
 
     async def body(_agent, ctx, go):
@@ -885,7 +885,7 @@ async def test_no_epoch_commits_while_the_effect_ledger_knows_nothing_of_the_las
         assert (await cluster.epoch()).number > before.number
 
 
-async def test_after_other_messages_a_turn_may_take_another_way_unless_its_code_has_changed(tmp_path, monkeypatch):
+async def test_after_other_messages_a_turn_may_take_another_path_unless_its_code_has_changed(tmp_path, monkeypatch):
     World.body = lambda _agent, ctx, go: ctx.step(pay, go.text) if go.text else asyncio.sleep(0)
     async with Cluster(Clerk("main"), local=str(tmp_path)) as cluster:
         before = await cluster.epoch()
@@ -906,7 +906,7 @@ async def test_after_other_messages_a_turn_may_take_another_way_unless_its_code_
         assert parked(cluster)[0].step == "pay"
 
 
-async def test_a_later_attempt_may_take_another_way_and_the_log_says_what_is_left(tmp_path, caplog):
+async def test_a_later_attempt_may_take_another_path_and_the_log_says_what_is_left(tmp_path, caplog):
     async def body(_agent, ctx, _go):
         if ctx.attempt == 1:
             await ctx.step(pay, "o1")
@@ -1088,7 +1088,7 @@ class Blocking(Agent, kind="blocking"):
 
 
 @pytest.mark.parametrize("cls", [Plain, Awaiting, InATask, Blocking])
-async def test_time_and_chance_are_the_same_after_a_rollback_and_new_for_each_message(tmp_path, cls, caplog):
+async def test_time_and_random_values_replay_and_differ_per_message(tmp_path, cls, caplog):
     async with Cluster(cls("main"), local=str(tmp_path)) as cluster:
         before = await cluster.epoch()
         for _ in range(2):
@@ -1141,7 +1141,7 @@ async def test_a_sleep_that_has_ended_does_not_wait_for_a_clock_that_is_behind(t
         assert len(cluster.questions()) == 1
 
 
-async def test_a_turn_goes_on_that_has_given_up_its_calls_while_the_ledger_was_being_read(tmp_path):
+async def test_a_turn_continues_that_has_given_up_its_calls_while_the_ledger_was_being_read(tmp_path):
     given_up = asyncio.Event()
 
     async def body(_agent, ctx, _go):
@@ -1170,7 +1170,7 @@ async def test_a_turn_goes_on_that_has_given_up_its_calls_while_the_ledger_was_b
         await until(lambda: cluster["clerk/main"].results)
 
 
-async def test_what_makes_no_sense_is_refused_by_name(tmp_path):
+async def test_invalid_arguments_are_refused_by_name(tmp_path):
     async def body(_agent, ctx, _go):
         for duration in (-1, "soon", None, float("nan")):
             with pytest.raises(ValueError, match="sleep"):

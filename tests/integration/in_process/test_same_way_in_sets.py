@@ -62,7 +62,7 @@ async def equal_calls_in_another_order(ctx, run):
 
 
 @pytest.mark.parametrize("body", [done_of_wait, coroutines_as_completed, equal_calls_in_another_order])
-async def test_a_second_run_sees_the_same(body, tmp_path):
+async def test_a_second_run_sees_the_same_results(body, tmp_path):
     seen = []
 
     class Clerk(Agent, kind="clerk"):

@@ -45,7 +45,7 @@ async def next_is_whole(cluster):
 
 @pytest.mark.parametrize("how", DAMAGES)
 @pytest.mark.parametrize("durability", ["epoch", "turn"])
-async def test_state_timers_replies_and_tokens_of_a_damaged_pack_are_written_anew(how, durability, tmp_path, caplog):
+async def test_state_timers_replies_and_tokens_of_a_damaged_pack_are_rewritten(how, durability, tmp_path, caplog):
     async with library(1, 3, pages=100, local=str(tmp_path), durability=durability) as cluster:
         await cluster.send("book/0-1", Remind(1000))
         await cluster.call("book/0-0", Add(), token="once")
@@ -63,7 +63,7 @@ async def test_state_timers_replies_and_tokens_of_a_damaged_pack_are_written_ane
         assert (cluster["book/0-1"].count, dict(cluster["book/0-2"].pages)) == (1, pages)
 
 
-async def test_only_what_was_hit_is_written_anew_and_the_participant_asks_for_the_epoch():
+async def test_only_what_was_hit_is_rewritten_and_the_participant_asks_for_the_epoch():
     async with library(1, 10, pages=100) as cluster:
         first = packs(cluster.store, await cluster.epoch())
         await cluster.send("book/0-0", Edit("a"))

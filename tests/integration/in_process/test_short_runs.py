@@ -8,7 +8,7 @@ class Idle(Agent, kind="idle"):
     pass
 
 
-async def test_it_reads_no_epochs_at_its_end_while_none_can_go(tmp_path, monkeypatch):
+async def test_shutdown_reads_no_epochs_if_none_can_be_deleted(tmp_path, monkeypatch):
     rounds, mark = [], StoreWork._mark
     monkeypatch.setattr(StoreWork, "_mark", lambda self, job: rounds.append(job) or mark(self, job))
     for _ in range(27):

@@ -378,7 +378,7 @@ async def test_a_failed_sync_is_an_error_and_the_batch_is_written_again_from_its
     await sink.close()
 
 
-async def test_readers_can_tell_how_much_of_the_file_counts(tmp_path):
+async def test_readers_can_determine_the_committed_length_of_the_file(tmp_path):
     path = tmp_path / "out.jsonl"
     sink = FileSink("receipts", path)
     await sink.deliver(WRITER, [output(1)])
@@ -411,7 +411,7 @@ def _write_for_ever(path: str, started) -> None:
     asyncio.run(run())
 
 
-async def test_a_writer_killed_at_any_moment_leaves_whole_outputs_and_its_successor_goes_on(tmp_path):
+async def test_a_writer_killed_at_any_moment_leaves_whole_outputs_and_its_successor_continues(tmp_path):
     context = multiprocessing.get_context("spawn")
     path = tmp_path / "out.jsonl"
     started = context.Event()
@@ -432,7 +432,7 @@ async def test_a_writer_killed_at_any_moment_leaves_whole_outputs_and_its_succes
     await sink.close()
 
 
-async def test_a_frozen_twin_that_wakes_after_its_successor_began_is_refused(tmp_path):
+async def test_a_frozen_zombie_that_wakes_after_its_successor_began_is_refused(tmp_path):
     """SIGSTOP between two writes; if it stops inside one, its lock is said to be held, which `raise_fence`
     waits for.
     """
@@ -470,7 +470,7 @@ async def test_a_frozen_twin_that_wakes_after_its_successor_began_is_refused(tmp
         await successor.close()
 
 
-async def test_a_lock_that_another_process_keeps_is_said(tmp_path, monkeypatch):
+async def test_a_lock_that_another_process_keeps_is_reported(tmp_path, monkeypatch):
     monkeypatch.setattr(file_module, "LOCK_SECONDS", 0.2)
     path = tmp_path / "out.jsonl"
     sink = FileSink("receipts", path)
@@ -579,7 +579,7 @@ async def test_a_lost_answer_comes_again_under_the_same_key_and_is_done_once():
 
 
 @pytest.mark.parametrize("status", [401, 403, 404, 409, 429, 500, 503, 302])
-async def test_an_answer_that_somebody_can_mend_is_an_error_that_is_tried_again(status):
+async def test_an_answer_that_somebody_can_fix_is_an_error_that_is_retried(status):
     service = Service()
     service.statuses = [status]
     async with serving(service) as url:
@@ -591,7 +591,7 @@ async def test_an_answer_that_somebody_can_mend_is_an_error_that_is_tried_again(
 
 
 @pytest.mark.parametrize("status", [400, 413, 415, 422])
-async def test_an_answer_that_blames_the_output_refuses_it_for_good(status):
+async def test_a_response_that_rejects_the_output_is_permanent(status):
     service = Service()
     service.statuses = [status]
     async with serving(service) as url:
@@ -624,7 +624,7 @@ async def test_a_fence_that_the_service_does_not_take_is_an_error():
         await sink.close()
 
 
-async def test_nobody_at_the_address_is_an_error():
+async def test_an_unreachable_address_is_an_error():
     sink = HttpSink("receipts", "http://127.0.0.1:9/receipts", seconds=2)
     with pytest.raises(SinkError, match=r"127\.0\.0\.1:9"):
         await sink.deliver(WRITER, [output(1)])
@@ -655,6 +655,6 @@ async def test_requests_carry_the_users_headers_and_the_fence():
     assert FencingToken.from_header("1/5/p1") == WRITER
 
 
-def test_an_address_that_is_none_is_refused():
+def test_an_invalid_address_is_refused():
     with pytest.raises(ConfigError, match="is not http"):
         HttpSink("receipts", "ftp://x")

@@ -133,7 +133,7 @@ async def test_heartbeats_ask_only_agents_in_trouble_and_miss_none_after_a_resta
         await inn.restart()
 
 
-async def test_sleep_and_timers_go_on_over_restarts(inn):
+async def test_sleep_and_timers_continue_over_restarts(inn):
     await inn.do(ANN, "remind")
     await inn.do(BOB, "a")
     await inn.night()
@@ -148,7 +148,7 @@ async def test_sleep_and_timers_go_on_over_restarts(inn):
 
 
 @pytest.mark.parametrize("then", ["goes on", "restarts", "restarts from an epoch"])
-async def test_while_the_store_is_away_messages_wait_in_sight_and_others_work(inn, then):
+async def test_during_a_store_outage_messages_wait_visibly_and_other_agents_work(inn, then):
     await inn.do(ANN, "remind")
     await inn.night()
     inn.store.away = True
@@ -194,7 +194,7 @@ async def test_a_forgotten_agent_answers_and_emits_and_nothing_of_its_own_brings
 
 
 @pytest.mark.parametrize("behind", [(), ("b", "emit forget", "c")])
-async def test_outputs_and_later_messages_outlast_a_forgotten_agent_and_a_crash(inn, behind):
+async def test_outputs_and_later_messages_survive_a_forgotten_agent_and_a_crash(inn, behind):
     await inn.do(ANN, "a", "emit forget", *behind)
     await inn.restart()
     await inn.do(ANN, "d")

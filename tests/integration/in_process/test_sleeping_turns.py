@@ -173,7 +173,7 @@ async def test_a_restart_runs_no_sleeping_turn_and_the_answer_does_after_its_ent
     assert (desk[ANN].did, RUNS[ANN], desk.questions()) == ([what, "3"], 2, ())
 
 
-async def test_an_answer_outlasts_a_rollback_to_an_epoch_in_which_its_turn_sleeps(desk):
+async def test_an_answer_survives_a_rollback_to_an_epoch_in_which_its_turn_sleeps(desk):
     await desk.asleep("ask")
     saved = await desk.epoch()
     await desk.says(3)
@@ -183,7 +183,7 @@ async def test_an_answer_outlasts_a_rollback_to_an_epoch_in_which_its_turn_sleep
 
 
 @pytest.mark.parametrize(("what", "end"), [("sleep", "None"), ("expire", "QuestionExpired"), ("hurry", "CallTimeout")])
-async def test_the_time_wakes_it_and_goes_on_through_a_restart(desk, what, end):
+async def test_a_sleeping_turn_wakes_on_time_across_a_restart(desk, what, end):
     await desk.asleep(what)
     await desk.restart()
     await desk.advance(4700)
@@ -192,7 +192,7 @@ async def test_the_time_wakes_it_and_goes_on_through_a_restart(desk, what, end):
     assert desk[ANN].did == [what, end]
 
 
-async def test_caller_and_called_sleep_and_the_stream_and_the_reply_reach_the_one_outside(desk):
+async def test_sleeping_caller_and_callee_still_deliver_stream_and_reply_to_the_client(desk):
     async def listen():
         return [each async for each in desk.host.stream(ANN, Do("call"), token="t")]
 
@@ -222,14 +222,14 @@ async def test_a_replay_gives_an_answer_to_a_turn_that_was_put_away_and_had_not_
     assert desk[ANN].did == ["call sleep", "None"]
 
 
-async def test_a_circle_through_sleeping_turns_is_broken(desk):
+async def test_a_cycle_through_sleeping_turns_is_broken(desk):
     await desk.asleep("round")
     await desk.says(1)
     await desk.advance(5)
     assert desk[ANN].did[:2] == ["round", "CallDeadlock"]
 
 
-async def test_new_messages_wait_behind_it_without_running_it_also_through_a_cut_while_it_wakes(desk):
+async def test_new_messages_queue_behind_a_sleeping_turn_even_across_a_cut(desk):
     await desk.asleep("ask")
     await desk.asleep("nothing")
     assert RUNS[ANN] == 1
@@ -243,7 +243,7 @@ async def test_new_messages_wait_behind_it_without_running_it_also_through_a_cut
     assert desk[ANN].did[::2] == ["ask", "nothing", "nothing nothing"]
 
 
-async def test_it_counts_as_busy_and_as_work_and_tidies_up_when_it_is_cancelled(desk):
+async def test_a_sleeping_turn_counts_as_busy_and_cleans_up_when_cancelled(desk):
     await desk.asleep("ask")
     with pytest.raises(Refused, match="busy"):
         await desk.host.ingest(ANN, Do("nothing"), when_busy="refuse")
@@ -253,7 +253,7 @@ async def test_it_counts_as_busy_and_as_work_and_tidies_up_when_it_is_cancelled(
     assert (desk[ANN].did, PAID["refund"], desk.questions()) == ([], 1, ())
 
 
-async def test_forgetting_it_ends_its_question_and_tells_its_caller(desk):
+async def test_forgetting_a_sleeping_turn_closes_its_question_and_notifies_its_caller(desk):
     await desk.asleep("call")
     (question,) = desk.questions()
     await desk.host.forget_agent(BOB)

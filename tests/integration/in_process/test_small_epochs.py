@@ -150,7 +150,7 @@ async def test_a_call_does_not_write_the_earlier_replies_and_tokens_again(tmp_pa
 
 
 @pytest.mark.parametrize("durability", ["epoch", "turn"])
-async def test_timers_and_channels_go_on_from_a_repeated_snapshot(durability, tmp_path):
+async def test_timers_and_channels_continue_from_a_repeated_snapshot(durability, tmp_path):
     async with library(2, local=str(tmp_path), durability=durability) as cluster:
         await cluster.send("book/0-0", Remind(1000))
         await written(cluster)
@@ -170,7 +170,7 @@ async def test_timers_and_channels_go_on_from_a_repeated_snapshot(durability, tm
 
 
 @pytest.mark.parametrize("each", [1, 50])
-async def test_a_repeated_snapshot_that_is_damaged_fails_one_epoch_and_is_written_anew(each):
+async def test_a_repeated_snapshot_that_is_damaged_fails_one_epoch_and_is_rewritten(each):
     async with library(2, each) as cluster:
         key = snapshot_key((await cluster.epoch()).manifest.members[0].snapshot)
         cluster.store.replace(key, b"rot")
@@ -179,7 +179,7 @@ async def test_a_repeated_snapshot_that_is_damaged_fails_one_epoch_and_is_writte
         assert verify_epoch(cluster.store, (await cluster.epoch()).number, None).ok
 
 
-async def test_a_damaged_member_table_is_named_and_mended_and_no_epoch_needs_another_manifest():
+async def test_a_damaged_member_table_is_named_and_fixed_and_no_epoch_needs_another_manifest():
     async with library(8) as cluster:
         key = snapshot_key((await cluster.epoch()).manifest.table)
         cluster.store.replace(key, b"rot")

@@ -41,7 +41,7 @@ class Changed(Agent, kind="buyer"):
     all = keyed(str, Bought2)
 
 
-async def test_what_the_code_here_cannot_take_is_refused_in_the_plan_of_a_restore():
+async def test_the_restore_plan_refuses_state_that_the_code_cannot_load():
     async with Cluster(Buyer("a"), Buyer("b")) as cluster:
         await cluster.send("buyer/a", Bought("tea", 5))
         await cluster.idle()

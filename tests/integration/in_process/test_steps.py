@@ -140,7 +140,7 @@ async def test_a_turn_that_fails_after_a_step_runs_again_and_the_step_does_not()
         assert buyer.receipts["o1"] == Receipt(1, "o1")
 
 
-async def test_each_message_has_places_of_its_own():
+async def test_each_message_has_its_own_step_positions():
     bank = Bank()
     async with Cluster(Buyer("main", bank)) as cluster:
         await cluster.send("buyer/main", Order("o1"))
@@ -201,7 +201,7 @@ async def test_what_is_settled_at_another_participant_is_noticed(settlement: Any
         assert buyer.receipts["o1"].number == (7 if isinstance(settlement, Happened) else 1)
 
 
-async def test_an_operator_who_says_that_it_did_not_happen_has_it_done():
+async def test_a_step_settled_as_did_not_happen_runs_again():
     bank = Bank()
     bank.trouble = [ConnectionError("no route")]
     buyer = Buyer("main", bank)
@@ -253,7 +253,7 @@ async def test_a_resolver_that_cannot_tell_parks_the_turn(verdict: Any):
         assert bank.charges == ["o1"]
 
 
-async def test_where_the_other_side_knows_tokens_a_call_is_made_again():
+async def test_a_call_is_retried_if_the_service_deduplicates_by_token():
     bank = Bank()
     bank.trouble = ["lost", ConnectionError("no route")]
     buyer = Buyer("main", bank, idempotent=True, retry=Retry(attempts=5, backoff=FAST))
@@ -283,7 +283,7 @@ async def test_retries_wait_by_the_clusters_clock():
         assert "o1" in buyer.receipts
 
 
-async def test_what_certainly_was_not_done_is_tried_again_by_the_turn():
+async def test_a_step_that_certainly_did_not_happen_is_retried():
     bank = Bank()
     bank.trouble = [NotDone("the bank is closed"), NotDone("still closed")]
     buyer = Buyer("main", bank)
@@ -327,7 +327,7 @@ async def test_a_handler_cannot_swallow_a_doubt():
         assert dict(buyer.receipts) == {}
 
 
-async def test_steps_side_by_side_keep_their_places_whatever_the_order_of_their_ends():
+async def test_parallel_steps_keep_their_positions_in_any_completion_order():
     calls: list[tuple[int, str]] = []
     gates: dict[int, asyncio.Event] = {}
 
@@ -479,7 +479,7 @@ async def test_a_retry_that_could_do_it_twice_is_refused_before_anything_happens
     assert "idempotent=True" in reason
 
 
-async def test_arguments_that_cannot_be_compared_are_refused_with_what_to_do():
+async def test_arguments_that_cannot_be_compared_are_refused_with_the_remedy():
     async def opaque(ctx: Context) -> None:
         async def use(client: object) -> None: ...
 
@@ -490,7 +490,7 @@ async def test_arguments_that_cannot_be_compared_are_refused_with_what_to_do():
     assert "intent=" in reason
 
 
-async def test_a_result_that_cannot_be_recorded_was_done_all_the_same_and_is_never_done_again():
+async def test_a_result_that_cannot_be_recorded_was_done_anyway_and_is_never_done_again():
     calls = []
 
     async def gives(*, token: str) -> object:
@@ -536,7 +536,7 @@ async def test_plain_functions_run_in_a_thread_and_partials_and_lambdas_have_nam
 
 
 @pytest.mark.parametrize("policy", ["refuse", "replay", "ask-replay", "ask-no"])
-async def test_a_turn_that_wants_something_else_at_the_same_place_diverges(policy: str):
+async def test_a_different_step_at_the_same_position_diverges(policy: str):
     """A4: the amount differs when the turn runs again.
 
     Work stops there, both versions are shown; or as the policy says.
@@ -570,7 +570,7 @@ async def test_a_turn_that_wants_something_else_at_the_same_place_diverges(polic
         assert len(bank.calls) == 1
 
 
-async def test_what_is_no_intent_may_differ():
+async def test_arguments_outside_the_intent_may_differ():
     """A4: a random reference is in the arguments; the declared intent is the same."""
     references: list[str] = []
 
@@ -596,7 +596,7 @@ async def test_what_is_no_intent_may_differ():
         assert (payer.found, references) == ("paid 500", ["ref 1"])
 
 
-async def test_a_claim_with_other_arguments_and_no_end_is_never_called():
+async def test_an_unfinished_claim_with_other_arguments_is_never_called():
     """It may have happened with 500: 700 under the same token would be something else."""
     bank = Bank()
     bank.trouble = ["lost"]
@@ -661,7 +661,7 @@ async def test_a_ledger_that_does_not_answer_is_asked_again_and_the_agent_waits(
         assert bank.charges == ["o2", "o1"]
 
 
-async def test_without_a_ledger_steps_are_refused_with_what_to_do(monkeypatch: pytest.MonkeyPatch):
+async def test_without_a_ledger_steps_are_refused_with_the_remedy(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("participant.runtime.shared.resources.make_backend", lambda *_args, **_more: None)
     bank = Bank()
     async with Cluster(Buyer("main", bank)) as cluster:

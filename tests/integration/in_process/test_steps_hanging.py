@@ -75,7 +75,7 @@ async def test_a_call_that_takes_too_long_is_given_up_and_made_again(how: dict[s
         assert not await cluster.participant_of("caller/main").effects()
 
 
-async def test_without_a_word_on_that_it_is_in_doubt_and_can_be_settled() -> None:
+async def test_a_timed_out_step_is_in_doubt_by_default_and_can_be_settled() -> None:
     Caller.how = {"timeout": 0.05}
     async with Cluster(Caller("main")) as cluster:
         await cluster.send("caller/main", Go())

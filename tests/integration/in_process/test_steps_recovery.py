@@ -176,7 +176,7 @@ class Payer(Agent, kind="payer"):
 
 
 @pytest.mark.parametrize("crash", [False, True])
-async def test_after_a_rollback_what_is_no_intent_may_read_otherwise(crash: bool):
+async def test_arguments_outside_the_intent_may_differ_after_a_rollback(crash: bool):
     """A4: the model says it differently after the rollback; at the same position is the recorded receipt."""
     Payer.wants, Payer.references = ("baker", 500), []
     async with Cluster(Payer("main")) as cluster:
@@ -349,7 +349,7 @@ async def test_an_agent_that_moves_finds_its_steps_at_its_new_host():
 
 
 @pytest.mark.parametrize("moment", ["asking", "calling", "charging"])
-async def test_an_agent_that_moves_in_the_middle_of_a_step_leaves_nobody_behind_who_calls(moment: str):
+async def test_an_agent_that_moves_mid_step_leaves_no_caller_on_the_old_host(moment: str):
     """The new host finds out whether the claimed call was made, and makes it if not. The old host must not do the same.
 
     At the old host the call hangs, or has failed and the host asks the bank what became of it.
@@ -434,7 +434,7 @@ async def test_two_that_exchange_names_and_hosts_in_the_middle_of_a_step_are_not
         assert {*Bank.by_token} > {*asked}
 
 
-async def test_a_call_under_way_is_tried_again_by_the_turn_that_joins_it_under_another_name():
+async def test_a_call_in_progress_is_retried_by_the_turn_that_joins_it_under_another_name():
     """The agent is here, whatever it is called by now: the step has the attempts that it had."""
     gate, waiting = asyncio.Event(), asyncio.Event()
 
@@ -483,7 +483,7 @@ async def test_an_entry_that_a_rollback_may_bring_back_is_not_pruned():
         assert await steps.prune(fourth.number) == 1
 
 
-async def test_a_rollback_that_the_ledger_did_not_hear_of_is_told_by_the_life_that_goes_on_from_its_log(tmp_path: Path):
+async def test_a_resumed_process_reports_a_rollback_that_the_ledger_missed(tmp_path: Path):
     """Otherwise the ledger could prune entries of work that the rollback repeats, and the work would be done again."""
 
     class Deaf(MemoryEffects):
@@ -520,7 +520,7 @@ async def test_a_rollback_that_the_ledger_did_not_hear_of_is_told_by_the_life_th
         assert Bank.calls == 1
 
 
-async def test_brothers_that_end_at_the_same_instant_as_a_crash_are_each_done_once():
+async def test_siblings_that_end_at_the_same_instant_as_a_crash_are_each_done_once():
     """A2: fan-out; the process goes down around the end of one of them; then all runs again."""
     for moment in range(12):
         Bank.reset()
@@ -610,9 +610,7 @@ async def gone_elsewhere(cluster: Cluster, folder: Path, why: str) -> tuple[str,
 
 @pytest.mark.parametrize("how", ["token", "resolve", "nothing"])
 @pytest.mark.parametrize("why", WAYS)
-async def test_what_was_done_where_the_ledger_here_does_not_reach_is_found_out_or_in_doubt(
-    tmp_path: Path, how: str, why: str
-):
+async def test_steps_outside_the_local_ledgers_coverage_are_resolved_or_in_doubt(tmp_path: Path, how: str, why: str):
     """Each participant has its own ledger.
 
     An agent comes back elsewhere, or a disk is lost: no step is silently done twice.
@@ -702,7 +700,7 @@ async def test_doubt_about_what_was_done_elsewhere_outlives_the_process_that_too
 
 
 @pytest.mark.parametrize("why", WAYS)
-async def test_doubt_goes_with_an_agent_to_its_next_hosts(tmp_path: Path, why: str):
+async def test_in_doubt_status_follows_an_agent_to_its_next_hosts(tmp_path: Path, why: str):
     """This also holds for a host that had the agent before, because its ledger lacks what was done at the others."""
     async with ledgers_of_their_own(tmp_path) as cluster:
         await gone_elsewhere(cluster, tmp_path, why)
@@ -765,7 +763,7 @@ async def test_agent_that_comes_back_to_an_epoch_from_before_it_was_elsewhere_ha
 
 @pytest.mark.parametrize("crash", [False, True])
 @pytest.mark.parametrize("start", [False, True])
-async def test_what_the_ledger_at_hand_knows_of_is_in_no_doubt_and_costs_an_epoch_nothing(
+async def test_steps_covered_by_the_local_ledger_are_not_in_doubt_and_add_no_epoch_data(
     tmp_path: Path, start: bool, crash: bool
 ):
     """Also of agents that began here, and begin again."""
@@ -784,7 +782,7 @@ async def test_what_the_ledger_at_hand_knows_of_is_in_no_doubt_and_costs_an_epoc
 
 
 @pytest.mark.parametrize("epoch", [False, True])
-async def test_who_comes_for_the_first_time_with_a_rollback_has_done_nothing_elsewhere(tmp_path: Path, epoch: bool):
+async def test_a_participant_that_first_joins_in_a_rollback_has_no_remote_steps(tmp_path: Path, epoch: bool):
     """Its agents begin for the first time, because no epoch has them."""
     cluster = Cluster(Other("main"), local=str(tmp_path))
     cluster.effects = ""  # type: ignore[assignment]
@@ -840,7 +838,7 @@ async def test_a_participant_that_joins_again_after_a_rollback_without_it_charge
 
 
 @pytest.mark.parametrize("epoch", [False, True])
-async def test_doubt_is_carried_by_the_log_of_turns(tmp_path: Path, epoch: bool):
+async def test_doubt_is_carried_by_the_turn_log(tmp_path: Path, epoch: bool):
     """The new host goes on from its log: from the order that brought the agent, or from a part of its own."""
     async with ledgers_of_their_own(tmp_path, durability="turn") as cluster:
         host, _, _ = await gone_elsewhere(cluster, tmp_path, "disk lost")
@@ -858,7 +856,7 @@ def unnamed_keeper(*args: Any, **settings: Any) -> TurnLog:
 
 
 @pytest.mark.parametrize("begun", ["here", "by an older build", "behind an epoch"])
-async def test_log_of_turns_whose_effect_ledger_is_lost_is_in_doubt_about_what_it_does_again(
+async def test_turn_log_whose_effect_ledger_is_lost_is_in_doubt_about_what_it_does_again(
     tmp_path: Path, begun: str, monkeypatch: pytest.MonkeyPatch
 ):
     """Its turn had begun, and was not logged; then the disk keeps the log alone."""
@@ -964,7 +962,7 @@ async def test_a_ledger_that_cannot_be_written_ends_the_participant_and_nothing_
     assert Bank.calls == 0
 
 
-async def test_the_claim_is_on_the_disk_before_the_call_and_the_result_before_the_turn_goes_on(
+async def test_the_claim_is_on_the_disk_before_the_call_and_the_result_before_the_turn_continues(
     tmp_path: Any, monkeypatch: pytest.MonkeyPatch
 ):
     """Each waits for its own sync, however long that takes."""
@@ -1100,7 +1098,7 @@ async def test_a_claim_that_somebody_else_holds_by_then_is_not_carried_out() -> 
 
 
 @pytest.mark.parametrize("happened", [True, False])
-async def test_a_claim_that_was_settled_by_then_has_that_end(happened: bool) -> None:
+async def test_a_claim_settled_in_the_meantime_uses_that_outcome(happened: bool) -> None:
     cluster = Cluster(Shop("main"))
     ledger = cluster.effects = Freezing(cluster)
 
@@ -1203,7 +1201,7 @@ async def test_a_turn_that_waits_while_new_code_gives_its_steps_keys_or_none_doe
 
 
 @pytest.mark.parametrize("asks", [False, True])
-async def test_what_has_a_key_is_done_once_whichever_turn_comes_to_it(asks: bool):
+async def test_a_keyed_step_runs_once_across_turns(asks: bool):
     """P7: after a rollback other parts are the last."""
     KeyedJoin.asks = asks
     async with Cluster(KeyedJoin("main")) as cluster:

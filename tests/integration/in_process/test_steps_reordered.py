@@ -159,7 +159,7 @@ KINDS: list[tuple[type[Join], list[str]]] = [
 @pytest.mark.thorough(but=["local-Last-done0", "local-Equal-done3", "shared-First-done1", "shared-Numbered-done2"])
 @pytest.mark.parametrize(("join", "done"), KINDS)
 @pytest.mark.parametrize("ledger", ["shared", "local", "local, turns"])
-async def test_in_whatever_order_parts_come_again_nothing_is_done_twice(
+async def test_replay_in_any_order_duplicates_nothing(
     join: type[Join], done: list[str], ledger: str, tmp_path: Path
 ) -> None:
     """P7: through rollbacks to one epoch and to a later one, with and without a crash."""
@@ -248,7 +248,7 @@ class Broken(Join, kind="join"):
 
 
 @pytest.mark.parametrize("resolve", [False, True])
-async def test_what_was_begun_elsewhere_and_has_no_end_is_resolved_or_in_doubt(resolve: bool) -> None:
+async def test_an_unfinished_step_from_another_host_is_resolved_or_in_doubt(resolve: bool) -> None:
     Broken.how = {"resolve": World.find} if resolve else {}
     async with Cluster(*senders(), Broken("main")) as cluster:
         epoch = await cluster.epoch()
@@ -377,7 +377,7 @@ class Vague(Join, kind="join"):
 
 
 @pytest.mark.parametrize("happened", [False, True])
-async def test_where_it_is_unclear_a_person_decides(happened: bool) -> None:
+async def test_an_operator_decides_ambiguous_matches(happened: bool) -> None:
     """The intent is the same and the arguments are not; the decision outlasts the next rollback."""
     async with Cluster(*senders(), Vague("main")) as cluster:
         epoch = await cluster.epoch()
@@ -408,7 +408,7 @@ class Asking(Join, kind="join"):
 
 
 @pytest.mark.parametrize("answered", ["before", "after"])
-async def test_a_question_is_put_once(answered: str) -> None:
+async def test_a_question_is_asked_once(answered: str) -> None:
     async with Cluster(*senders(), Asking("main")) as cluster:
         epoch = await cluster.epoch()
         await cluster.advance(70)
@@ -426,7 +426,7 @@ async def test_a_question_is_put_once(answered: str) -> None:
         assert cluster.questions() == ()
 
 
-async def test_an_agent_that_moves_and_gets_another_name_takes_it_along() -> None:
+async def test_a_moved_and_renamed_agent_keeps_its_steps() -> None:
     async with Cluster(*senders(), Last("main"), Last("other")) as cluster:
         epoch = await cluster.epoch()
         await cluster.advance(70)

@@ -156,7 +156,7 @@ async def cancel_while_it_thinks(cluster, message):
 
 @pytest.mark.parametrize("commits", [False, True], ids=["returns", "commits"])
 @pytest.mark.parametrize("strand", STRANDS.values(), ids=STRANDS)
-async def test_no_strand_begins_anything_after_the_stop(strand, commits, tmp_path):
+async def test_no_child_task_begins_anything_after_the_stop(strand, commits, tmp_path):
     async def body(_agent, ctx):
         try:
             await strand(ctx)
@@ -174,7 +174,7 @@ async def test_no_strand_begins_anything_after_the_stop(strand, commits, tmp_pat
 
 
 @pytest.mark.parametrize("strand", [task_loop, lambda ctx: asyncio.to_thread(tool_loop, ctx)], ids=["task", "thread"])
-async def test_a_strand_goes_on_if_the_handler_waits_for_it(strand, tmp_path):
+async def test_a_child_task_continues_if_the_handler_waits_for_it(strand, tmp_path):
     async def body(_agent, ctx):
         work = asyncio.ensure_future(strand(ctx))
         try:
@@ -190,7 +190,7 @@ async def test_a_strand_goes_on_if_the_handler_waits_for_it(strand, tmp_path):
     assert World.done == ["charge", "refund"]
 
 
-async def test_a_handler_may_tidy_up_in_a_thread_that_the_turn_has_used_before(tmp_path):
+async def test_a_handler_may_clean_up_in_a_thread_that_the_turn_has_used_before(tmp_path):
     async def body(_agent, ctx):
         await asyncio.to_thread(ctx.blocking.step, do, "charge")
         try:
@@ -226,7 +226,7 @@ async def test_the_thread_of_a_blocking_handler_tells_it_of_the_stop(tmp_path):
 
 
 @pytest.mark.parametrize("how", ["thread", "task"])
-async def test_the_question_of_any_strand_is_withdrawn_and_its_wait_ends(how, tmp_path):
+async def test_the_question_of_any_child_task_is_withdrawn_and_its_wait_ends(how, tmp_path):
     async def body(_agent, ctx):
         asks = ctx.ask("Sure?") if how == "task" else asyncio.to_thread(ctx.blocking.ask, "Sure?")
         task = asyncio.ensure_future(asks)
@@ -390,7 +390,7 @@ async def test_the_advised_pattern_refunds_once_through_crashes(how, tmp_path, m
         assert (World.done, cluster["clerk/a"].refunds) == (["charge", "refund"], 1)
 
 
-async def test_tidying_up_after_the_commit_is_warned_of(tmp_path, caplog):
+async def test_cleanup_after_the_commit_causes_a_warning(tmp_path, caplog):
     async def body(_agent, ctx):
         try:
             World.thinks.set()
@@ -406,7 +406,7 @@ async def test_tidying_up_after_the_commit_is_warned_of(tmp_path, caplog):
 
 
 @pytest.mark.parametrize("how", ["calls", "commits"])
-async def test_a_turn_that_has_only_called_or_committed_tidies_up_after_a_rollback(how, tmp_path):
+async def test_a_turn_that_has_only_called_or_committed_cleans_up_after_a_rollback(how, tmp_path):
     async def body(_agent, ctx):
         if ctx.input_token == "chore":
             return await free.wait()

@@ -178,7 +178,7 @@ async def test_items_come_in_order_while_the_turn_runs(tmp_path, durability):
     assert not [path for path in tmp_path.rglob("*") if path.is_file() and b"thread2" in path.read_bytes()]
 
 
-async def test_a_listener_leaves_comes_late_and_goes_on(tmp_path):
+async def test_a_listener_leaves_comes_late_and_continues(tmp_path):
     HELD.add("model")
     async with Cluster(Teller("a"), local=str(tmp_path)) as cluster:
         first = cluster.stream("teller/a", Tell("model"), token="m1")
@@ -267,7 +267,7 @@ async def test_a_question_has_the_token_of_the_input_that_began_the_chain(tmp_pa
         assert cluster.statistics()["stream_bytes"] == 0
 
 
-async def test_an_agent_on_demand_streams_when_it_begins_and_when_it_wakes():
+async def test_an_on_demand_agent_streams_when_it_begins_and_when_it_wakes():
     async with Cluster(hosts=[Teller], idle_after=1) as cluster:
         for _ in range(2):
             assert await gathered(cluster.stream("teller/new", Tell("model"))) == ["model1", "model2"]

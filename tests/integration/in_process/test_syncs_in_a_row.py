@@ -117,7 +117,7 @@ async def test_a_caller_who_finds_the_reply_waits_for_the_sync_of_its_turn(tmp_p
     assert await syncs_for(Work(1), tmp_path, monkeypatch, again=True) == 1
 
 
-async def test_a_call_through_three_processes_waits_for_five(tmp_path, monkeypatch):
+async def test_a_call_through_three_processes_waits_for_five_syncs(tmp_path, monkeypatch):
     assert await syncs_for(Work(then=("b", "c")), tmp_path, monkeypatch) == 5
 
 

@@ -171,7 +171,7 @@ async def test_a_list_says_when_more_messages_wait_than_it_has_looked_at(folder,
         assert "more than 2 messages wait there" in await cleancut("task", "list")
 
 
-async def test_wrong_labels_and_filters_are_refused_with_the_cause(folder, cleancut):
+async def test_invalid_labels_and_filters_are_refused_with_the_cause(folder, cleancut):
     async with Participant(hosts=[Claim], folder=folder) as desk:
         for labels in (
             ["vip"],

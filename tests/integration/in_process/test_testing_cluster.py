@@ -115,7 +115,7 @@ async def test_other_tasks_see_only_participants_that_run(tmp_path, comes_back) 
         assert set(cluster.participants) == {"p1", "p2"}
 
 
-async def test_cluster_with_logged_turns_resumes_who_crashed(tmp_path) -> None:
+async def test_a_cluster_with_turn_logs_resumes_a_crashed_participant(tmp_path) -> None:
     async with Cluster(Account("a"), Account("b", ("account/a",)), local=str(tmp_path), durability="turn") as cluster:
         await cluster.send("account/b", Pay(5, hops=1))
         await cluster.idle()
@@ -157,7 +157,7 @@ async def test_a_crash_after_idle_loses_no_turn_although_the_log_is_slow_to_begi
     assert started == ["heart/a"]
 
 
-async def test_a_log_of_turns_names_the_field_that_the_code_lacks_and_is_used(tmp_path, caplog) -> None:
+async def test_a_turn_log_names_the_field_that_the_code_lacks_and_is_used(tmp_path, caplog) -> None:
     class Smaller(msgspec.Struct, frozen=True):
         cents: int
 
@@ -269,7 +269,7 @@ async def test_durable_timers_fire_when_time_passes_and_are_part_of_an_epoch() -
         assert cluster["diary/main"].lines == ["milk", "remember milk"]
 
 
-async def test_a_turn_that_raises_leaves_nothing_and_is_tried_again_after_its_backoff() -> None:
+async def test_a_turn_that_raises_leaves_nothing_and_is_retried_after_its_backoff() -> None:
     async with Cluster(Diary("main")) as cluster:
         await cluster.send("diary/main", Note("bad once"))
         await cluster.send("diary/main", Note("after it"))
@@ -338,14 +338,14 @@ async def test_messages_to_nobody_wait_and_are_part_of_an_epoch() -> None:
         assert (await cluster.epoch()).in_flight() == [Note("hello?")]
 
 
-async def test_what_an_agent_wants_reaches_the_coordinator() -> None:
+async def test_an_agents_epoch_request_reaches_the_coordinator() -> None:
     async with Cluster(Diary("main")) as cluster:
         await cluster.send("diary/main", Note("epoch"))
         await cluster.idle()
         assert cluster.coordinator.ledger.epochs.get(1).reason == "requested: p1: a note says so"
 
 
-async def test_a_store_that_fails_for_a_moment_is_tried_again() -> None:
+async def test_a_store_that_fails_for_a_moment_is_retried() -> None:
     store = MemoryStore(cluster_name("test"))
     async with Cluster(Diary("main"), store=store) as cluster:
         store.fail_next_put(StoreError("put", "packs/x", "no space", errno_name="ENOSPC"))
@@ -465,7 +465,7 @@ async def test_outside_input_before_the_start_and_after_the_end_is_refused() -> 
         await unstarted.ingest("account/main", Pay(1))
 
 
-async def test_wrong_use_is_refused_with_a_clear_error() -> None:
+async def test_invalid_use_is_refused_with_a_clear_error() -> None:
     with pytest.raises(ConfigError, match="at least one agent"):
         Cluster()
     async with Cluster(Account("main")) as cluster:

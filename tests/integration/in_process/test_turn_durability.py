@@ -206,7 +206,7 @@ async def test_a_long_log_asks_for_an_epoch_and_not_again_for_what_that_covers(t
         assert len(asked) == 1
 
 
-async def test_participant_that_crashed_goes_on_and_the_others_keep_session_and_incarnation(turned) -> None:
+async def test_participant_that_crashed_continues_and_the_others_keep_session_and_incarnation(turned) -> None:
     async with turned("a", "b") as world:
         await pay(world, "a", 20, hops=6)
         await world.quiet()
@@ -227,7 +227,7 @@ async def test_participant_that_crashed_goes_on_and_the_others_keep_session_and_
         assert (told.session, told.epoch, told.incarnation) == (world.participants["a"].session, 0, 1)
 
 
-async def test_epochs_go_on_over_a_crash_and_shorten_the_log(turned) -> None:
+async def test_epochs_continue_over_a_crash_and_shorten_the_log(turned) -> None:
     async with turned("a", "b", "c") as world:
         for round_ in range(4):
             await pay(world, "a", 10, hops=9, first=10 * round_ + 1)
@@ -283,7 +283,7 @@ async def test_log_that_grows_asks_for_an_epoch_again_each_time_that_it_has_doub
         assert len(requested) <= len(doublings) + 1
 
 
-async def test_life_that_died_before_it_wrote_anything_is_in_nobodys_way(turned) -> None:
+async def test_a_process_that_died_before_writing_blocks_nothing(turned) -> None:
     async with turned("a", "b") as world:
         await pay(world, "a", 10, hops=3)
         await world.quiet()
@@ -299,7 +299,7 @@ async def test_life_that_died_before_it_wrote_anything_is_in_nobodys_way(turned)
         assert world.participants["a"].incarnation == 1
 
 
-async def test_everybody_crashes_and_goes_on_from_where_all_were(turned) -> None:
+async def test_all_participants_crash_and_resume_where_they_were(turned) -> None:
     async with turned("a", "b", "c") as world:
         await pay(world, "a", 30, hops=20)
         await world.coordinator.epoch()
@@ -313,14 +313,14 @@ async def test_everybody_crashes_and_goes_on_from_where_all_were(turned) -> None
         assert {each.incarnation for each in world.participants.values()} == {1}
 
 
-def test_turns_need_a_place_for_their_log() -> None:
+def test_turn_durability_requires_a_log_location() -> None:
     with pytest.raises(ConfigError) as caught:
         Participant(id="a", cluster=CLUSTER, store=MemoryStore(CLUSTER), secret=SECRET, durability="turn")
     assert caught.value.setting == "local"
 
 
 @pytest.mark.parametrize("epoch", [False, True])
-async def test_log_that_is_gone_is_no_log_that_is_empty(turned, epoch: bool) -> None:
+async def test_a_missing_log_is_not_treated_as_empty(turned, epoch: bool) -> None:
     """What it builds on is still there: fresh agents, or an epoch. Others have seen what came after."""
     async with turned("a", "b") as world:
         if epoch:

@@ -188,7 +188,7 @@ class World(Fleet):
         await until(lambda: self.book(name).numbers == [*numbers])
 
 
-async def test_input_that_a_twin_acknowledged_before_the_folder_was_taken_over_is_not_lost(
+async def test_input_that_a_zombie_acknowledged_before_the_folder_was_taken_over_is_not_lost(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its successor had read the log of input by then."""
@@ -215,7 +215,7 @@ async def test_input_that_a_twin_acknowledged_before_the_folder_was_taken_over_i
         await world.has("a", 1, 2, 3, 4, 5)
 
 
-async def test_input_that_a_twin_acknowledged_before_a_rollback_took_the_folder_over_is_not_lost(
+async def test_input_that_a_zombie_acknowledged_before_a_rollback_took_the_folder_over_is_not_lost(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The successor has no log of turns: it comes in with a rollback."""
@@ -245,7 +245,7 @@ async def test_input_that_a_twin_acknowledged_before_a_rollback_took_the_folder_
         await world.has("a", 1, 2)
 
 
-async def test_nothing_that_a_twin_writes_behind_what_its_successor_has_read_counts(tmp_path: Path) -> None:
+async def test_nothing_that_a_zombie_writes_behind_what_its_successor_has_read_counts(tmp_path: Path) -> None:
     """The successor tells others where its log ends, and may die before it has written anything itself."""
     async with World(tmp_path) as world:
         await world.start("a", "b")
@@ -278,7 +278,7 @@ def size_of(folder: Path) -> int:
     return sum(each.stat().st_size for each in folder.iterdir())
 
 
-async def test_process_that_found_no_log_does_not_register_once_a_twin_has_begun_one(tmp_path: Path) -> None:
+async def test_process_that_found_no_log_does_not_register_once_a_zombie_has_begun_one(tmp_path: Path) -> None:
     """As a new life it would go back to an epoch, and the log, whose end others have seen, would be taken
     for nothing.
     """
@@ -334,7 +334,7 @@ async def test_agents_that_began_do_not_begin_again_when_their_log_is_replayed(
         assert {each.incarnation for each in world.participants.values()} == {1 + restored}
 
 
-async def test_who_goes_on_from_its_log_does_so_under_the_first_name_under_which_it_joined(
+async def test_who_continues_from_its_log_does_so_under_the_first_name_under_which_it_joined(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its base has neither an epoch nor an order that would tell."""
@@ -423,7 +423,7 @@ async def test_rollback_that_comes_while_a_life_begins_to_log_lets_it_put_that_d
         assert {name: each.incarnation for name, each in world.participants.items()} == {"a": 2, "b": 2}
 
 
-async def test_who_joins_begins_all_that_it_is_to_have(tmp_path: Path) -> None:
+async def test_a_joining_participant_starts_all_its_assigned_agents(tmp_path: Path) -> None:
     """Also what its program does not name: else epochs would wait for it for ever."""
     async with World(tmp_path) as world:
         world.coordinator = Generous(cluster=CLUSTER, store=world.store, keys=KEYS)
@@ -453,9 +453,7 @@ def books(world: World, name: str) -> dict[str, list[int]]:
 
 
 @pytest.mark.parametrize("epoch", [False, True])
-async def test_who_was_given_agents_goes_on_with_them_from_its_log_and_who_gave_them_without(
-    tmp_path: Path, epoch: bool
-) -> None:
+async def test_an_agent_move_survives_turn_log_recovery_on_both_hosts(tmp_path: Path, epoch: bool) -> None:
     """Their programs name the same ones as ever: the log says which they have."""
     async with World(tmp_path) as world:
         await given(world)
@@ -473,7 +471,7 @@ async def test_who_was_given_agents_goes_on_with_them_from_its_log_and_who_gave_
         assert {each.incarnation for each in world.participants.values()} == {2}
 
 
-async def test_who_may_not_go_on_with_what_it_was_given_is_as_its_program_began(tmp_path: Path) -> None:
+async def test_a_participant_that_cannot_keep_adopted_agents_returns_with_its_declared_ones(tmp_path: Path) -> None:
     """Until a rollback gives it what it is to have: nothing of its log is left in anybody."""
     async with World(tmp_path) as world:
         await given(world)
@@ -491,7 +489,7 @@ async def test_who_may_not_go_on_with_what_it_was_given_is_as_its_program_began(
 
 
 @pytest.mark.parametrize("takes", [[], {"book": lambda name: Book(f"{name}-other")}, {"book": Book.nowhere}])
-async def test_who_can_not_make_what_it_was_given_comes_back_as_it_began_and_its_log_is_kept(
+async def test_a_participant_that_cannot_create_adopted_agents_starts_fresh_and_keeps_its_log(
     tmp_path: Path, takes: Any
 ) -> None:
     """The coordinator of tests gives it a session, so that a test may restore. A real one refuses it."""

@@ -101,7 +101,7 @@ def notes(cluster, *agents):
 
 
 @both
-async def test_those_that_worked_for_an_input_go_back_and_forth_with_it(durability):
+async def test_undo_and_redo_include_all_agents_that_worked_on_the_input(durability):
     async with Cluster(Desk("ann"), Desk("bob"), Desk("cy"), durability=durability) as team:
         await team.call(ANN, Note("a", [BOB]), token="m1")
         await team.call(ANN, Note("b", [BOB, CY], "pay commit"), token="m2")
@@ -124,7 +124,7 @@ async def test_those_that_worked_for_an_input_go_back_and_forth_with_it(durabili
 
 
 @pytest.mark.parametrize("why", ["has since handled", "has no undo=", "would be lost"])
-async def test_a_tied_agent_is_named_and_nobody_goes_back_unless_alone(why):
+async def test_a_tied_agent_is_named_and_nothing_rolls_back_unless_alone(why):
     other = "plain/bob" if "undo" in why else BOB
     async with Cluster(hosts=[Desk, Plain]) as team:
         await team.call(ANN, Note("a", [CY] if "lost" in why else [CY, other]), token="m1")
@@ -158,7 +158,7 @@ async def test_an_input_that_has_not_ended_well_is_undone_with_its_calls(then, d
         assert notes(team, ANN, BOB) == ["a", ""]
 
 
-async def test_a_step_that_is_under_way_is_listed_as_one_that_may_have_happened():
+async def test_a_step_that_is_in_progress_is_listed_as_one_that_may_have_happened():
     begun, ends = asyncio.Event(), asyncio.Event()
 
     async def slow() -> None:
@@ -291,7 +291,7 @@ async def test_each_shape_of_state_comes_back_through_crashes(serializer, durabi
         assert b"hunter2" not in b"".join(team[ANN]._cc_cells[UNDO_FIELD].data.values())
 
 
-async def test_what_is_kept_costs_what_has_changed_and_only_for_the_last_inputs():
+async def test_undo_history_stores_only_changes_and_only_for_recent_inputs():
     ann = Desk("ann")
     ann.notes = [f"{number:100}" for number in range(50_000)]
     async with Cluster(ann, Desk("bob"), durability="turn") as team:
@@ -358,7 +358,7 @@ class Without(Desk, kind="desk", undo=0):
 
 @pytest.mark.parametrize("crashes", [False, True])
 @pytest.mark.parametrize(("new", "code", "kept"), [(Second, "not-kept", "A"), (Without, "no-undo", "a")])
-async def test_new_code_leaves_the_past_behind(new, code, kept, crashes):
+async def test_new_code_discards_the_undo_history(new, code, kept, crashes):
     async with Participant(Desk("ann"), folder="data") as team:
         await team.call(ANN, Note("a"), token="m1")
         if crashes:
@@ -371,7 +371,7 @@ async def test_new_code_leaves_the_past_behind(new, code, kept, crashes):
         assert team.agents[0].notes == [kept]
 
 
-async def test_an_order_that_another_agent_has_followed_is_neither_cancelled_nor_given_up(monkeypatch):
+async def test_an_undo_command_that_another_agent_applied_cannot_be_cancelled_or_abandoned(monkeypatch):
     go, failures = Past.go, []
 
     def failing(past, *arguments):
@@ -392,7 +392,7 @@ async def test_an_order_that_another_agent_has_followed_is_neither_cancelled_nor
 
 
 @both
-async def test_an_order_that_was_given_up_in_a_circle_is_not_followed_after_a_crash(monkeypatch, durability):
+async def test_an_undo_command_abandoned_in_a_cycle_is_not_applied_after_a_crash(monkeypatch, durability):
     pass_on, planned = _Order._pass_on, asyncio.Event()
 
     async def late(turn, move, at):

@@ -186,7 +186,7 @@ async def test_another_request_gets_an_http_error(stack, old, new, status):
         (b"HTTP/1.1 302 Found\r\nLocation: http://[\r\n\r\n", "is not the URL"),
     ],
 )
-async def test_another_answer_is_named(answer, words):
+async def test_another_answer_is_reported(answer, words):
     async def serve(reader, writer):
         await reader.readuntil(b"\r\n\r\n")
         writer.write(answer)
@@ -224,7 +224,7 @@ async def test_a_redirect_never_leaves_tls(stack, tmp_path):
         await dial(stack, await theirs(stack, redirect, serving), tls=trust)
 
 
-async def test_a_peer_that_does_not_read_holds_up_the_sender_and_gets_one_pong(stack):
+async def test_a_peer_that_does_not_read_blocks_the_sender_and_gets_one_pong(stack):
     socket, reader, writer = await raw(stack, REQUEST)
     await accept(socket, "/")
     await reader.readuntil(b"\r\n\r\n")

@@ -99,7 +99,7 @@ async def saved(cluster):
 
 @pytest.mark.thorough(but=["1", "2", "3", "4"])
 @pytest.mark.parametrize("seed", range(1, 41))
-async def test_the_folder_is_as_the_oracle_says(tmp_path, seed):
+async def test_the_folder_matches_the_oracle(tmp_path, seed):
     await drawn_files.run(seed, tmp_path)
 
 
@@ -115,7 +115,7 @@ PLANTED = {
 
 @pytest.mark.thorough(but=["remnants are taken in"])
 @pytest.mark.parametrize("bug", PLANTED)
-async def test_the_oracle_finds_a_planted_bug(tmp_path, monkeypatch, bug):
+async def test_the_oracle_finds_a_mutant(tmp_path, monkeypatch, bug):
     monkeypatch.setattr(*PLANTED[bug])
     with pytest.raises(AssertionError):  # noqa: PT012
         for seed in range(1, 41):
@@ -178,7 +178,7 @@ async def test_a_recorded_step_whose_files_are_lost_does_not_count_as_done(ann, 
 
 
 @pytest.mark.parametrize(("between", "then"), [("b", {"a": b"1\n", "b": b"2\n"}), ("a", {"a": b"2\n1\n"})])
-async def test_a_message_that_is_tried_again_keeps_what_other_turns_have_done_since(ann, between, then):
+async def test_a_message_that_is_retried_keeps_what_other_turns_have_done_since(ann, between, then):
     async with Cluster(hosts=[Hasty]) as cluster:
         await cluster.send(ANN, Do("echo 1 >> a", "fail"))
         assert await cluster.call(ANN, Do(f"ls; echo 2 >> {between}")) == ""
@@ -296,7 +296,7 @@ async def test_a_moment_has_the_files_in_a_folder_of_its_own_and_a_migration_kee
     assert read(ann) == {"a": b"later"}
 
 
-async def test_a_damaged_pack_is_written_anew_from_the_folder(ann):
+async def test_a_damaged_pack_is_rewritten_from_the_folder(ann):
     async with Cluster(Coder("ann"), local="local") as cluster:
         await cluster.call(ANN, Do("echo one > a"))
         before, _ = await saved(cluster)
@@ -323,7 +323,7 @@ async def test_an_agent_has_two_workspaces_and_a_handler_that_blocks(ann):
         assert [stored(get, tree) for tree in files.trees.values()] == [{"b": b"1\n"}, {"a": b"1\n"}]
 
 
-def test_wrong_use_is_named():
+def test_invalid_use_is_reported():
     for arguments in ({"folder": None}, {"folder": "a", "ignore": [1]}, {"folder": "a", "bytes_max": "1G"}):
         with pytest.raises(ConfigError, match="such as"):
             workspace(**arguments)

@@ -51,7 +51,7 @@ def shop(tmp_path_factory):
         ("coordinator/program.json", False),
     ],
 )
-def test_a_file_of_a_folder(shop, tmp_path, capsys, name, refused, spoil):
+def test_an_invalid_file_in_a_data_folder_is_reported(shop, tmp_path, capsys, name, refused, spoil):
     folder = shutil.copytree(shop, tmp_path / "shop")
     spoil(folder / name)
     run(["status", "--dir", str(folder)])
@@ -77,7 +77,7 @@ def test_a_file_of_a_folder(shop, tmp_path, capsys, name, refused, spoil):
     ],
     ids=["lists", "tables", "dotted", "long key", "digits", "hex", "large"],
 )
-def test_the_settings_of_a_coordinator(tmp_path, capsys, text, why):
+def test_an_invalid_coordinator_settings_file_is_reported(tmp_path, capsys, text, why):
     (tmp_path / "c1.toml").write_text(text)
     assert run(["coordinator", "--config", str(tmp_path / "c1.toml"), "--check"]) == 2
     said = capsys.readouterr().err
@@ -85,6 +85,6 @@ def test_the_settings_of_a_coordinator(tmp_path, capsys, text, why):
     assert "c1.toml" in said
 
 
-def test_a_file_without_an_end(capsys):
+def test_an_endless_file_is_refused(capsys):
     assert run(["coordinator", "--config", "/dev/zero", "--check"]) == 2
     assert "more than 4 MiB" in capsys.readouterr().err

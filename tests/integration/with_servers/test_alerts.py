@@ -141,7 +141,7 @@ async def test_the_alert_of_a_retry_lasts_while_the_next_attempt_runs():
 
 
 @pytest.mark.parametrize("commits", [False, True])
-async def test_an_attempt_that_waits_for_a_person_is_no_alert(commits):
+async def test_an_attempt_that_waits_for_a_person_is_not_an_alert(commits):
     hosts = []
 
     class Asking(Agent, kind="asking"):

@@ -99,7 +99,7 @@ async def test_requests_of_foreign_pages_and_under_foreign_names_are_refused(tmp
                 assert (headers, response.status) == (headers, status)
 
 
-async def test_odd_requests_get_the_one_error_shape(tmp_path):
+async def test_malformed_requests_get_the_standard_error_format(tmp_path):
     async with cluster(tmp_path) as running:
         await running.leader()
         token = {"Authorization": f"Bearer {running.keys.token('operator')}"}

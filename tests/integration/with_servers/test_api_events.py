@@ -73,7 +73,7 @@ async def test_a_reader_with_a_number_of_the_process_before_misses_nothing_from_
         assert (await reader.next())["seq"] == 2
 
 
-async def test_what_fell_out_of_the_ring_is_told_as_a_gap(monkeypatch):
+async def test_events_dropped_from_the_ring_buffer_are_reported_as_a_gap(monkeypatch):
     monkeypatch.setattr(events_module, "EVENTS_KEPT_MAX", 3)
     log = EventLog("boot")
     for number in range(1, 8):
@@ -95,7 +95,7 @@ async def test_readers_are_bounded(monkeypatch):
         await log.serve(None)
 
 
-async def test_an_epoch_is_told_from_start_to_commit(tmp_path):
+async def test_events_cover_an_epoch_from_start_to_commit(tmp_path):
     async with cluster(tmp_path) as running, Scripted(running, "p1"):
         headers = {"Authorization": f"Bearer {running.keys.token('viewer')}"}
         async with running.session.get(f"{running.c1.url}/v1/events", headers=headers) as response:

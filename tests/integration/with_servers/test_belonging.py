@@ -45,7 +45,7 @@ def process(log_url):
 
 
 @pytest.mark.parametrize("setting", ["log", "local"])
-async def test_another_cluster_is_refused_and_the_first_goes_on(log_url, tmp_path, setting):
+async def test_another_cluster_is_refused_and_the_first_continues(log_url, tmp_path, setting):
     home = {setting: log_url if setting == "log" else tmp_path / "local"}
     (tmp_path / "staging").mkdir()
     async with cluster(tmp_path, durability="turn", recovery="auto") as made:

@@ -24,7 +24,7 @@ async def network(tmp_path):
     made.broker.kill()
 
 
-async def test_a_refused_subscription_fails_the_start_and_is_logged_and_tried_again_later(network, tmp_path, caplog):
+async def test_a_refused_subscription_fails_the_start_and_is_logged_and_retried_later(network, tmp_path, caplog):
     if not PLUGINS:
         leave_out("mosquitto's plugin for dynamic security is not installed")
     rules = tmp_path / "rules.json"

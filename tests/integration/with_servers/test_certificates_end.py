@@ -35,7 +35,7 @@ def cleancut(*words):
 
 @pytest.mark.parametrize("whose", ["c1", "c2"])
 @pytest.mark.parametrize("why", ["has expired", "another authority"])
-async def test_both_sides_say_why(tmp_path, caplog, whose, why):
+async def test_both_sides_report_why_a_certificate_is_rejected(tmp_path, caplog, whose, why):
     configs = group_configs(tmp_path)
     if why == "has expired":
         ending(tmp_path / "tls", whose, -2)
@@ -72,7 +72,7 @@ async def test_old_renewed_and_added_certificates_work_together_with_keys_that_t
 
 
 @pytest.mark.thorough
-async def test_check_and_doctor_name_them_and_renew_helps(tmp_path):
+async def test_check_and_doctor_report_expiring_certificates_and_renew_fixes_them(tmp_path):
     async with cluster(tmp_path, 3) as made:
         c2 = made.coordinator("c2")
         await c2.end()

@@ -152,7 +152,7 @@ async def test_a_client_does_everything_with_addresses_and_a_token(tmp_path):
 
 
 @pytest.mark.thorough
-async def test_hundreds_of_streams_and_calls_wait_at_once_and_hold_up_no_other(tmp_path):
+async def test_hundreds_of_streams_and_calls_wait_at_once_and_block_no_other(tmp_path):
     folder, gate, begun = tmp_path / "chat", tmp_path / "gate", []
 
     async def listen(number):
@@ -210,7 +210,7 @@ def test_threads_share_a_blocking_client_through_a_kill_of_the_program(tmp_path)
 
 
 @pytest.mark.thorough
-def test_streams_and_calls_go_on_when_the_leader_is_killed_and_then_all_coordinators(tmp_path):
+def test_streams_and_calls_continue_when_the_leader_is_killed_and_then_all_coordinators(tmp_path):
     folder, gate = tmp_path / "cluster", tmp_path / "gate"
     with (
         closing(CliCluster(folder, 3, "--https", "--durability", "turn")) as cluster,
@@ -248,7 +248,7 @@ def test_streams_and_calls_go_on_when_the_leader_is_killed_and_then_all_coordina
         ({"coordinators": ["nowhere"], "token": "t"}, "coordinators"),
     ],
 )
-def test_wrong_settings_are_named(settings, said):
+def test_invalid_settings_are_reported(settings, said):
     with pytest.raises(ConfigError, match=said):
         Client(**settings)
 

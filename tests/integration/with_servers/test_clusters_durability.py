@@ -24,7 +24,7 @@ def patient(monkeypatch):
     monkeypatch.setattr("participant.runtime.cluster.control.durability.CONNECT_SECONDS", 60)
 
 
-async def test_it_goes_on_from_its_log_also_if_it_starts_again_before_the_coordinator(tmp_path, caplog):
+async def test_a_participant_resumes_from_its_log_even_if_it_starts_before_the_coordinator(tmp_path, caplog):
     async with shop(tmp_path, durability="turn", kind="manual", recovery="auto") as world:
         one = await world.join("one", Pricer("main"))
         assert (one.config.durability, await one.call("pricer/main", Price("a"))) == ("turn", Quote("a", 1))
@@ -46,7 +46,7 @@ class Closing(MemorySink):
 
 @pytest.mark.thorough(but=["turn"])
 @pytest.mark.parametrize("durability", ["turn", "epoch"])
-async def test_it_takes_the_durability_of_a_coordinator_that_starts_after_it(tmp_path, durability):
+async def test_a_participant_adopts_the_durability_of_a_later_coordinator(tmp_path, durability):
     async with shop(tmp_path, durability=durability) as world:
         made, sink, folder = world.made, Closing("mails"), tmp_path / "keys"
         await made.c1.end()
@@ -101,7 +101,7 @@ async def test_it_follows_a_change_of_the_policy_and_a_named_durability_is_never
         assert (await world.join("one", Pricer("main"))).config.durability == "epoch"
 
 
-async def test_without_a_log_of_turns_it_does_not_wait_for_coordinators(tmp_path):
+async def test_without_a_turn_log_it_does_not_wait_for_coordinators(tmp_path):
     with socket.socket() as nobody:
         nobody.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{nobody.getsockname()[1]}"

@@ -119,7 +119,7 @@ def test_a_dump_in_the_same_place_is_noticed_by_all(server, way):
         newcomer(url)
 
 
-def test_copies_are_noticed_and_their_original_goes_on(server):
+def test_copies_are_noticed_and_their_original_continues(server):
     name = backups.new_database(server)
     Coordinator(url := url_of(name, server)).pool.close()
     with pytest.raises(ConfigError, match=COPIED):
@@ -189,7 +189,7 @@ def test_an_asynchronous_standby_is_an_alert_only_if_the_url_names_a_failover_ta
             assert log.losses(()) == ("", alerts)
 
 
-def test_nothing_begins_in_half_a_restore(server):
+def test_nothing_starts_on_a_partly_restored_database(server):
     dumped = backups.dump(Coordinator(url_of(backups.new_database(server), server)).url)
     with closing(Pool(url := url_of(backups.new_database(server), server))) as pool:
         for section in ("pre-data", "data"):

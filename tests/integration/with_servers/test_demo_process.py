@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 @pytest.mark.parametrize("how", ["its parent is gone", "it is told to end"])
-async def test_a_process_that_finds_no_coordinator_ends_all_the_same(tmp_path: Path, how: str) -> None:
+async def test_a_process_that_finds_no_coordinator_ends_anyway(tmp_path: Path, how: str) -> None:
     store, secret = tmp_path / "store", tmp_path / "secret"
     store.mkdir()
     secret.touch(mode=0o600)

@@ -188,7 +188,7 @@ async def test_a_host_that_is_replaced_under_its_own_name_stops_where_nobody_tak
 
 
 @pytest.mark.parametrize("takeover_after_ms", [30_000, 0])
-async def test_steps_go_on_without_the_coordinator_and_without_the_store_only_where_nobody_takes_over(
+async def test_steps_continue_without_the_coordinator_and_without_the_store_only_where_nobody_takes_over(
     tmp_path, caplog, takeover_after_ms
 ):
     caplog.set_level(logging.WARNING)

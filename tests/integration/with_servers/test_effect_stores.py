@@ -63,7 +63,7 @@ async def test_a_local_log_of_what_was_pruned_is_rewritten_and_says_the_same(tmp
     await again.aclose()
 
 
-async def test_a_failed_sync_ends_every_claim_for_good(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+async def test_a_failed_sync_ends_every_claim_permanently(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     """I18: nobody is told "yours" again, however well the next fsync goes."""
     import os
 
@@ -144,7 +144,7 @@ async def test_a_redis_that_forgets_is_refused_unless_that_is_asked_for(tmp_path
         server.stop()
 
 
-async def test_what_redis_refuses_for_good_is_an_error_of_the_store(tmp_path: Path):
+async def test_what_redis_refuses_permanently_is_an_error_of_the_store(tmp_path: Path):
     server = RedisServer(tmp_path)
     server.start()
     try:

@@ -11,7 +11,7 @@ from tests.operator_world import shop
 MESSAGES = "/v1/agents/relay/a/messages?wait=20s"
 
 
-async def test_headers_come_by_each_way(tmp_path):
+async def test_headers_arrive_through_every_entry_point(tmp_path):
     async with shop(tmp_path, 3, durability="turn") as world:
         leader = await world.made.leader()
         at = next(each for each in world.made.coordinators if each is not leader)

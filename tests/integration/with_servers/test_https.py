@@ -77,7 +77,7 @@ async def test_a_cluster_that_speaks_https_only(tmp_path, caplog):
         running.close()
 
 
-def test_an_authority_that_is_none_is_refused_with_its_name(tmp_path):
+def test_an_invalid_certificate_authority_is_refused_by_name(tmp_path):
     from protocol.errors import ConfigError
 
     with pytest.raises(ConfigError, match=r"--ca: '.*none\.pem' cannot be used: No such file"):

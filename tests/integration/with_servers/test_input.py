@@ -83,7 +83,9 @@ async def test_a_crashed_participant_brings_its_acknowledged_input_back_from_its
 
 
 @pytest.mark.parametrize("durability", ["epoch", "turn"])
-async def test_who_is_away_while_all_go_back_to_an_epoch_without_it_brings_its_input_back(tmp_path, durability) -> None:
+async def test_a_participant_that_is_away_while_all_go_back_to_an_epoch_without_it_brings_its_input_back(
+    tmp_path, durability
+) -> None:
     sinks = [MemorySink("receipts")]
     async with Cluster(Till("a"), sinks=sinks, local=str(tmp_path), durability=durability) as made:
         epoch = await made.epoch()
@@ -115,7 +117,7 @@ async def test_who_is_away_while_all_go_back_to_an_epoch_without_it_brings_its_i
 
 
 @pytest.mark.parametrize("durability", ["epoch", "turn"])
-async def test_who_has_no_agents_is_not_waited_for_and_its_input_comes_again_when_it_is_back(
+async def test_a_participant_that_has_no_agents_is_not_waited_for_and_its_input_comes_again_when_it_is_back(
     tmp_path, durability
 ) -> None:
     """The epoch that the others go back to holds some of it: nothing of that comes twice."""
@@ -342,7 +344,7 @@ async def test_a_webhook_is_taken_whole_and_the_answer_names_the_fields_that_the
 
 
 @pytest.mark.filterwarnings("ignore:Sending a large body")
-async def test_what_is_no_message_for_an_agent_is_refused_with_its_reason(tmp_path) -> None:
+async def test_an_invalid_message_is_refused_with_the_reason(tmp_path) -> None:
     async with cluster(tmp_path) as made, AsyncExitStack() as stack:
         one = await stack.enter_async_context(make(made, "p1", Till("a"), tmp_path / "local"))
         two = await stack.enter_async_context(make(made, "p2", Till("b"), None))
@@ -402,7 +404,7 @@ async def test_any_coordinator_takes_a_message_and_the_leader_hands_it_over(tmp_
         assert (status, document["error"]["code"]) == (409, "token-conflict")
 
 
-async def test_a_full_log_is_429_and_what_was_acknowledged_is_there_and_epochs_go_on(tmp_path) -> None:
+async def test_a_full_log_is_429_and_what_was_acknowledged_is_there_and_epochs_continue(tmp_path) -> None:
     async with cluster(tmp_path) as made, AsyncExitStack() as stack:
         one = await stack.enter_async_context(
             make(made, "p1", Till("a"), tmp_path / "local", input_log_bytes_max=200_000)

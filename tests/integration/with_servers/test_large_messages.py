@@ -137,7 +137,7 @@ async def test_no_epoch_commits_with_more_messages_than_a_restore_reads(monkeypa
             await cluster.epoch()
 
 
-async def test_a_broker_that_drops_in_silence_is_named_and_gets_smaller_pieces(tmp_path, caplog):
+async def test_a_broker_that_drops_silently_is_named_and_gets_smaller_pieces(tmp_path, caplog):
     async with broker(tmp_path, limit="message_size_limit 20000") as made, shop(tmp_path) as world:
         await world.join("front", Front("main"), transport=made.url)
         await world.join("back", Back("main"), sinks=[MemorySink("pictures")], transport=made.url)

@@ -107,7 +107,7 @@ def test_a_replaced_writer_gets_nothing_acknowledged_and_drops_nothing(process, 
 
 
 @pytest.mark.parametrize("first", [1, 3, 9])
-def test_a_part_begins_anew_at_any_number(process, first):
+def test_a_part_restarts_at_any_number(process, first):
     _, home = process(Life(1, 1))
     home.write({INPUTS: run(1, 1, 2), TURNS: run(1, 7)}, sync=True)
     home.write({INPUTS: run(first, 5, 6, anew=True), TURNS: run(2, 8)}, sync=True)
@@ -116,7 +116,7 @@ def test_a_part_begins_anew_at_any_number(process, first):
         assert (records(each, INPUTS, first - 1), records(each, TURNS)) == ([5, 6], [7, 8])
 
 
-def test_dropped_records_go_and_the_numbers_go_on(process):
+def test_dropped_records_go_and_the_numbers_continue(process):
     _, home = process(Life(1, 1))
     for number in range(1, 11):
         home.write({INPUTS: run(number, number), TURNS: run(number, number)}, sync=True)
@@ -150,7 +150,7 @@ def test_files_beside_the_log_reach_the_next_process(process, life):
 # --- PostgreSQL -------------------------------------------------------------------------------------------------------
 
 
-def test_many_make_the_tables_at_once(log_url):
+def test_concurrent_processes_can_create_the_tables(log_url):
     with ThreadPoolExecutor(6) as pool:
         list(pool.map(lambda name: DatabaseFolder(log_url, None, cluster="shop", participant=name).close(), "abcdef"))
     assert sql(log_url, "SELECT count(*) FROM cleancut_logs") == [(6,)]
@@ -216,7 +216,7 @@ def test_a_replaced_writer_changes_no_file_and_never_comes_back(in_database):
         ("DELETE FROM cleancut_records WHERE first = 3", "are gone"),
     ],
 )
-def test_damaged_rows_are_named(in_database, log_url, damage, named):
+def test_damaged_rows_are_reported(in_database, log_url, damage, named):
     home = in_database().home
     home.begin(Life(1, 1))
     for number in (1, 2, 3):
@@ -333,7 +333,7 @@ async def buy(participant, order):
 
 
 @pytest.mark.parametrize("since", ["the start", "an epoch"])
-async def test_a_host_without_any_disk_of_the_first_goes_on(log_url, tmp_path, caplog, since):
+async def test_a_host_without_any_disk_of_the_first_continues(log_url, tmp_path, caplog, since):
     charges, hold = [], asyncio.Event()
     options = {"log": log_url, "durability": "turn"}
     async with Fleet("memory", tmp_path) as fleet:

@@ -97,7 +97,7 @@ def redis_url(request, tmp_path):
 @pytest.mark.parametrize(
     ("redis_url", "durability"), [("local", "turn"), ("local", "epoch"), ("redis", "turn")], indirect=["redis_url"]
 )
-async def test_a_participant_goes_on_in_the_database(log_url, tmp_path, monkeypatch, caplog, redis_url, durability):
+async def test_a_participant_continues_in_the_database(log_url, tmp_path, monkeypatch, caplog, redis_url, durability):
     monkeypatch.setattr(archiver, "EFFECTS_RECENT", 3)
     charges, local, orders = [], tmp_path / "local", [f"order-{number}" for number in range(6)]
     old = {"local": str(local), "durability": durability, "effects": redis_url}
@@ -166,7 +166,7 @@ def folder_with(root, name="p1", cluster="shop"):
     return folder, home
 
 
-def test_a_participant_that_still_runs_acknowledges_nothing_more_and_numbers_go_on(log_url, tmp_path, in_database):
+def test_a_participant_that_still_runs_acknowledges_nothing_more_and_numbers_continue(log_url, tmp_path, in_database):
     folder, home = folder_with(tmp_path)
     with closing(folder), closing(home):
         home.drop(PartName.TURNS, 2)
@@ -223,7 +223,7 @@ def test_the_three_logs_of_an_earlier_version_move_once_they_are_of_a_cluster(lo
 
 
 @pytest.mark.parametrize("names", ["ab", "ba"])
-async def test_of_a_step_in_two_ledgers_the_one_counts_that_repeats_nothing(log_url, tmp_path, in_database, names):
+async def test_merging_ledgers_keeps_the_entry_that_repeats_nothing(log_url, tmp_path, in_database, names):
     states = {"a": (State.DONE, State.RELEASED, State.DONE), "b": (State.CLAIMED, State.CLAIMED, None)}
     for name in names:
         with closing(LocalFolder(tmp_path, name)) as folder:

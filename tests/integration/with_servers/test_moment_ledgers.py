@@ -74,7 +74,7 @@ async def test_postgresql_is_only_read(tmp_path, log_url, monkeypatch):
         assert PASSWORD not in str(refusal.value)
 
 
-async def test_redis_is_read_and_its_outage_is_no_failure_of_the_step(tmp_path, redis):
+async def test_redis_is_read_and_its_outage_is_not_a_failure_of_the_step(tmp_path, redis):
     store = await record(tmp_path, effects=redis.url, local=str(tmp_path / "local"))
     assert await answered(Moment(store, effects=redis.url)) == "shelf of lamp"
     with pytest.raises(ConfigError, match="has no effect ledger of this cluster shop"):

@@ -188,7 +188,7 @@ def test_damaged_turns_and_no_epoch_lead_back_to_the_programs_first_state(shop, 
 
 
 @pytest.mark.thorough
-def test_a_program_goes_on_after_a_move_that_was_given_up_and_moves_later(shop, workers, monkeypatch):
+def test_a_program_continues_after_a_move_that_was_given_up_and_moves_later(shop, workers, monkeypatch):
     (first,) = workers.start(program=PROGRAM, database="", folder=str(shop.folder))
     first.stop()
     with monkeypatch.context() as patch, suppress(TypeError):

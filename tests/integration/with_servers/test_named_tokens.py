@@ -192,7 +192,9 @@ async def test_each_role_has_its_routes_and_no_token_is_good_beyond_its_cluster_
         assert third["token"] not in json.dumps(await entries(made)) + made.c1.text()
 
 
-async def test_a_revoked_token_loses_its_streams_waits_and_connections_everywhere_and_for_good(tmp_path, monkeypatch):
+async def test_a_revoked_token_loses_its_streams_waits_and_connections_everywhere_and_permanently(
+    tmp_path, monkeypatch
+):
     async with shop(tmp_path, 3, deadline_ms=600_000) as world:
         made = world.made
         await world.join("p1", hosts=[Talker])
@@ -302,7 +304,7 @@ async def test_a_revocation_that_the_store_has_not_taken_says_so(tmp_path):
         assert (status, document["state"], document["in_store"]) == (200, "revoked", False)
 
 
-async def test_nobody_fills_the_audit_pushes_entries_out_or_keeps_an_order_out_of_it(tmp_path):
+async def test_the_audit_log_cannot_be_flooded_or_bypassed(tmp_path):
     async with shop(tmp_path) as world:
         made, url = world.made, (await world.made.leader()).url
         ops, viewer, client = [await issue(made, name, name) for name in ("operator", "viewer", "client")]

@@ -43,7 +43,7 @@ def test_workers_that_start_together_make_one_cluster_and_lose_nothing_however_t
 @pytest.mark.thorough
 @pytest.mark.parametrize("count", [1, 3])
 @pytest.mark.parametrize("end", [signal.SIGTERM, signal.SIGKILL])
-def test_new_workers_go_on_where_all_earlier_ones_have_ended(workers, count, end):
+def test_new_workers_continue_where_all_earlier_ones_have_ended(workers, count, end):
     for life in (1, 2, 3):
         running = workers.start(count)
         assert add_to_all(running[0], life) == {life}

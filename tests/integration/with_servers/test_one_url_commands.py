@@ -57,7 +57,7 @@ def order(team, desk, token):
     return team.call(f"desk/{desk}", Order("tea"), token=token, timeout=PATIENCE)
 
 
-def test_all_stays_in_sight_while_workers_run_are_killed_are_replaced_and_have_left(workers, said, monkeypatch):
+def test_commands_work_while_workers_run_die_are_replaced_and_leave(workers, said, monkeypatch):
     (first,) = workers.start(program=DESK)
     with BlockingClient(database=workers.url) as team, ExitStack() as cleanup:
         page = Ui(cleanup, None, f"--database={workers.url}", f"--timeout={PATIENCE}")

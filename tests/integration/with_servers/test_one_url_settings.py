@@ -86,7 +86,7 @@ async def test_a_later_worker_takes_name_store_and_durability_from_the_database(
         await Participant(hosts=[Counter], database=log_url, durability="turn").__aenter__()
 
 
-async def test_a_folder_that_has_moved_does_not_begin_anew_in_another_database(log_url, tmp_path, monkeypatch):
+async def test_a_folder_that_has_moved_does_not_restart_in_another_database(log_url, tmp_path, monkeypatch):
     async with Participant(hosts=[Counter], folder=tmp_path / "shop"):
         described = tmp_path / "shop" / "cleancut.json"
     described.write_text(json.dumps(json.loads(described.read_text()) | {"moved_to": "postgresql://db/team"}))
@@ -150,7 +150,7 @@ async def test_a_start_that_fails_keeps_no_lease(log_url, workers, setting):
     await until(lambda: not workers.cluster.leader)
 
 
-async def test_a_sink_on_the_workers_disk_is_warned_of(log_url, tmp_path, caplog):
+async def test_a_sink_on_the_workers_disk_causes_a_warning(log_url, tmp_path, caplog):
     async with Participant(hosts=[Counter], database=log_url, sinks=[FileSink("receipts", tmp_path / "out.jsonl")]):
         assert f"the sink receipts writes to {tmp_path}/out.jsonl. Unless all workers share" in caplog.text
 

@@ -21,7 +21,7 @@ UNKNOWN = "f" * 32
 
 
 @pytest.mark.filterwarnings("ignore:Sending a large body")
-async def test_what_nobody_can_do_is_refused_with_a_reason(tmp_path) -> None:
+async def test_impossible_operator_requests_are_refused_with_a_reason(tmp_path) -> None:
     async with shop(tmp_path) as world:
         buyer = Buyer("a")
         one = await world.join("p1", buyer)
@@ -97,7 +97,7 @@ async def test_the_list_of_agents_says_who_waits_for_what(tmp_path) -> None:
         }
 
 
-async def test_viewers_look_operators_decide_and_nobody_else_does_either(tmp_path) -> None:
+async def test_only_viewers_and_operators_read_and_only_operators_decide(tmp_path) -> None:
     async with shop(tmp_path) as world:
         one = await world.join("p1", Buyer("a"))
         await one.ingest("buyer/a", Order("o1"))
@@ -114,7 +114,7 @@ async def test_viewers_look_operators_decide_and_nobody_else_does_either(tmp_pat
         assert await world.in_doubt()
 
 
-async def test_a_step_in_doubt_is_seen_settled_once_and_its_agent_goes_on(tmp_path) -> None:
+async def test_a_step_in_doubt_is_seen_settled_once_and_its_agent_continues(tmp_path) -> None:
     async with shop(tmp_path) as world:
         buyer = Buyer("a")
         one = await world.join("p1", buyer)
@@ -291,7 +291,7 @@ def anext_of(events: Any, name: str) -> Any:
     return asyncio.ensure_future(first())
 
 
-async def test_who_does_not_answer_is_named_and_what_it_may_know_is_not_said_to_be_unknown(tmp_path) -> None:
+async def test_a_silent_participant_is_listed_and_its_steps_are_not_called_unknown(tmp_path) -> None:
     async with shop(tmp_path) as world, Scripted(world.made, "mute", ("buyer/mute",)):
         one = await world.join("p1", Buyer("a"))
         await world.join("p2", Buyer("b"))
@@ -405,7 +405,7 @@ async def test_a_participant_that_only_answers_keeps_its_lease(tmp_path) -> None
         assert (row["state"], row["session"]) == ("member", session)
 
 
-async def test_somebody_who_looks_without_end_is_slowed_down_and_the_participant_keeps_its_connection(tmp_path) -> None:
+async def test_excessive_polling_is_throttled_and_the_participant_stays_connected(tmp_path) -> None:
     """Its answers had been too many for its connection, which was closed."""
     async with shop(tmp_path) as world:
         one = await world.join("p1", Buyer("a"))
@@ -418,7 +418,7 @@ async def test_somebody_who_looks_without_end_is_slowed_down_and_the_participant
         assert (await world.call("POST", "/v1/epochs", {"reason": "test", "wait": True}))[1]["state"] == "committed"
 
 
-async def test_a_ledger_that_several_share_is_one_list_and_a_word_goes_to_whoever_waits_for_it(tmp_path) -> None:
+async def test_a_shared_ledger_is_listed_once_and_decisions_reach_the_waiting_host(tmp_path) -> None:
     folder = tmp_path / "redis"
     folder.mkdir()
     server = RedisServer(folder)
@@ -464,7 +464,7 @@ async def test_a_ledger_that_several_share_is_one_list_and_a_word_goes_to_whoeve
         server.stop()
 
 
-async def test_a_ledger_that_does_not_answer_is_said_to_be_that(tmp_path) -> None:
+async def test_an_unreachable_ledger_is_reported(tmp_path) -> None:
     folder = tmp_path / "redis"
     folder.mkdir()
     server = RedisServer(folder)

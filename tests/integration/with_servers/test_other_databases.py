@@ -78,7 +78,7 @@ def test_a_commit_does_not_read_the_versions_that_an_open_snapshot_keeps(log_url
     assert 0 < last < 1.5 * first < 1000
 
 
-def test_a_writer_goes_on_when_its_row_has_moved(log_url, in_database):
+def test_a_writer_continues_when_its_row_has_moved(log_url, in_database):
     folder = in_database()
     folder.take_over(Life(1, 1))
     in_database("p2").take_over(Life(1, 1))
@@ -99,7 +99,7 @@ def test_a_writer_goes_on_when_its_row_has_moved(log_url, in_database):
         "postgresql://?pgbouncer=true&schema={schema}",
     ],
 )
-def test_what_people_paste_is_read(postgres, log_url, schema, in_database, monkeypatch, pasted):
+def test_common_connection_string_formats_are_accepted(postgres, log_url, schema, in_database, monkeypatch, pasted):
     variables = {"HOST": "127.0.0.1", "PORT": str(postgres.port), "USER": "postgres", "DATABASE": "postgres"}
     for name, text in (variables | {"OPTIONS": f"-csearch_path={schema}"}).items() if "{port}" not in pasted else ():
         monkeypatch.setenv(f"PG{name}", text)
@@ -129,7 +129,7 @@ def test_a_schema_may_have_any_name(postgres, log_url, in_database):
         (":{port}/postgres?options=-csearch_path%3Dnone", "CREATE SCHEMA"),
     ],
 )
-def test_a_start_does_not_wait_for_what_will_not_pass(postgres, schema, in_database, wrong, named):
+def test_a_start_fails_fast_on_permanent_errors(postgres, schema, in_database, wrong, named):
     with pytest.raises((ConfigError, StoreError), match=named) as raised:
         in_database(at="postgresql://postgres@127.0.0.1" + wrong.format(port=postgres.port, schema=schema))
     assert getattr(raised.value, "errno_name", None) is None

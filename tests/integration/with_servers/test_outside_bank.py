@@ -68,7 +68,7 @@ async def test_a_charge_is_on_disk_before_it_is_answered(tmp_path):
 
 
 @pytest.mark.parametrize("body", [b"", b"{}", b'{"token": "t", "order": "o", "cents": "many"}'])
-async def test_what_is_no_charge_is_refused_and_charges_nothing(body, tmp_path):
+async def test_an_invalid_charge_is_refused_and_charges_nothing(body, tmp_path):
     from aiohttp.test_utils import TestClient, TestServer
 
     bank = OutsideBank(tmp_path / "ledger.jsonl")

@@ -330,7 +330,7 @@ async def test_a_fenced_participant_stops_at_once_with_a_clear_error(memory: Fle
                 await memory.coordinator.wait_epoch(number)
 
 
-async def test_a_twin_is_refused_and_the_first_one_goes_on(memory: Fleet) -> None:
+async def test_a_twin_is_refused_and_the_first_one_continues(memory: Fleet) -> None:
     await memory.mesh("ab")
     with pytest.raises(Refused, match="another process holds a"):
         async with Participant(
@@ -384,7 +384,7 @@ async def test_a_leaver_does_not_go_in_the_middle_of_an_epoch(memory: Fleet) -> 
     assert [member.participant for member in memory.coordinator.manifest(number).members] == ["a", "b"]
 
 
-async def test_membership_is_told_as_an_event(memory: Fleet) -> None:
+async def test_membership_is_reported_as_an_event(memory: Fleet) -> None:
     participant = await memory.join("a", Holder("a"))
     events = participant.events()
     assert await anext(events) == Member(session=1, topology=1, participants=("a",))
@@ -404,7 +404,7 @@ async def test_a_folder_as_store_holds_whole_epochs(tmp_path: Path) -> None:
         assert sum(fleet.money(epoch)) == 2005
 
 
-async def test_a_full_disk_aborts_with_errno_while_agents_go_on_and_heals_by_itself(memory: Fleet) -> None:
+async def test_a_full_disk_aborts_with_errno_while_agents_continue_and_heals_by_itself(memory: Fleet) -> None:
     await memory.mesh("ab")
     store = memory.store
 
@@ -453,7 +453,7 @@ async def test_a_full_disk_aborts_with_errno_while_agents_go_on_and_heals_by_its
         ({"listne": "127.0.0.1:0"}, "listne"),
     ],
 )
-def test_wrong_settings_are_refused_with_their_name(changes: dict[str, object], problem: str) -> None:
+def test_invalid_settings_are_refused_with_their_name(changes: dict[str, object], problem: str) -> None:
     settings = {"id": "a", "cluster": "shop", "store": "memory:x", "secret": SECRET, **changes}
     with pytest.raises(ConfigError, match=problem):
         Participant(Holder("a"), **settings)
@@ -464,7 +464,7 @@ def test_two_agents_of_one_id_are_refused() -> None:
         Participant(Holder("a"), Holder("a"), id="a", cluster="shop", store="memory:x", secret=SECRET)
 
 
-def test_what_is_no_agent_or_comes_twice_is_refused_and_may_be_given_again() -> None:
+def test_an_invalid_or_duplicate_agent_is_refused_and_can_be_added_again() -> None:
     settings: dict[str, Any] = {"id": "a", "cluster": "shop", "store": "memory:x", "secret": SECRET}
     one = Holder("a")
     with pytest.raises(ConfigError, match="holder/a was given twice"):
@@ -528,7 +528,7 @@ async def test_a_missing_secret_file_and_missing_coordinators_are_told_at_the_st
         await alone.__aenter__()
 
 
-async def test_one_object_is_one_life(memory: Fleet) -> None:
+async def test_a_participant_object_cannot_be_restarted(memory: Fleet) -> None:
     participant = await memory.join("a", Holder("a"))
     with pytest.raises(ConfigError, match="started only once"):
         await participant.__aenter__()
@@ -544,7 +544,7 @@ def test_a_config_does_not_print_its_secrets() -> None:
     assert "sesame" not in str(refused.value)
 
 
-async def test_a_bug_of_ours_ends_the_participant_wherever_it_shows(memory: Fleet) -> None:
+async def test_an_internal_error_always_stops_the_participant(memory: Fleet) -> None:
     """A timer that raises would be a line in a log, and a participant that never sends again."""
     participant = await memory.join("a", Holder("a"))
     await memory.coordinator.wait_members("a")

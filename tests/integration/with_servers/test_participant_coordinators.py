@@ -146,7 +146,7 @@ async def test_two_epochs_that_overlap_under_real_coordinators_both_commit(tmp_p
         assert overlapped
 
 
-async def test_leaving_in_order_lets_the_others_go_on(tmp_path: Path) -> None:
+async def test_leaving_gracefully_lets_the_others_continue(tmp_path: Path) -> None:
     policy = {"kind": "periodic", "interval_ms": 100, "pause_ms": 20}
     async with cluster(tmp_path, **policy) as made, make(made, "a", "b") as stays:
         async with make(made, "b", "a") as leaves:
@@ -160,7 +160,7 @@ async def test_leaving_in_order_lets_the_others_go_on(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("address", ["", "c1", "http://c1", "ftp://c1:1", "c1:port", "http://c1:1/path"])
-def test_what_is_not_a_coordinators_address_is_refused(address: str) -> None:
+def test_an_invalid_coordinator_address_is_refused(address: str) -> None:
     with pytest.raises(ConfigError, match="coordinators"):
         control.ControlClient(coordinators=[address], token="t")
 
@@ -191,7 +191,7 @@ class Sink:
         self.ended.append(error)
 
 
-async def test_a_coordinator_that_talks_nonsense_is_left_and_tried_again(tmp_path: Path) -> None:
+async def test_a_coordinator_that_talks_nonsense_is_left_and_retried(tmp_path: Path) -> None:
     """A scripted coordinator: first garbage, then silence after the registration, then a fence."""
     from aiohttp import web
 
@@ -248,7 +248,7 @@ async def test_a_coordinator_that_talks_nonsense_is_left_and_tried_again(tmp_pat
     "said",
     ["protocol version 2; this coordinator speaks 1", other_version("participant 'a'", 3, "the coordinator")],
 )
-def test_a_refusal_for_the_version_is_final_and_names_the_way_out_once(said):
+def test_a_refusal_for_the_version_is_final_and_names_the_remedy_once(said):
     client = control.ControlClient(coordinators=["127.0.0.1:1"], token="token")
     with pytest.raises(Refused, match=said) as refused:
         client._refused(RegisterRefused(code="wrong-version", sentence=said))

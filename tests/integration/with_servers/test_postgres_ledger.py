@@ -167,7 +167,7 @@ async def test_a_step_that_outlives_its_turn_and_is_forgotten_ends_no_process(re
 
 
 @pytest.mark.parametrize("short", [True, False])
-async def test_nothing_rests_on_a_result_that_somebody_else_has_settled_otherwise(reopen, monkeypatch, short):
+async def test_nothing_depends_on_a_result_that_somebody_else_has_settled_otherwise(reopen, monkeypatch, short):
     one, other = await reopen(FENCE, turns=True), await reopen(BESIDE)
     log, token = one._log.log, entry().token
     await one.claim(entry(), FENCE)
@@ -224,7 +224,7 @@ async def test_a_start_finds_how_many_changes_the_coordinators_were_told_of(effe
     assert log.effects.extent.next - 1 == effects.durable_in_folder > 0
 
 
-async def test_it_stands_for_no_other_ledger(reopen, log_url):
+async def test_the_postgres_ledger_covers_no_other_ledger(reopen, log_url):
     one, other = await reopen(), await reopen(BESIDE)
     assert other.covers(one.ledger_name)
     sql(log_url, "DELETE FROM cleancut_ledgers")
@@ -267,7 +267,7 @@ async def test_a_step_reads_no_other_rows_also_before_the_server_knows_that_ther
     assert 0 < await rows_read_by_a_step(8) - before < 10
 
 
-async def test_a_damaged_row_is_named(effects, log_url):
+async def test_a_damaged_row_is_reported(effects, log_url):
     await effects.claim(entry(), FENCE)
     sql(log_url, "UPDATE cleancut_steps SET data = data || 'x'")
     with pytest.raises(ObjectCorrupt, match="cleancut_steps"):

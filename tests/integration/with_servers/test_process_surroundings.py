@@ -61,7 +61,7 @@ def test_lack_of_files_is_one_line_and_idle_connections_make_room_for_peers():
         ("coordinator/__init__.py", "import asyncio, participant as p; asyncio.run(p.Participant(folder='f').run())"),
     ],
 )
-def test_a_module_that_hides_a_package_is_named(tmp_path, file, program):
+def test_a_module_that_hides_a_package_is_reported(tmp_path, file, program):
     (tmp_path / file).parent.mkdir(exist_ok=True)
     (tmp_path / file).touch()
     ended = subprocess.run(

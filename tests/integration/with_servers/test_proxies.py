@@ -125,7 +125,7 @@ async def tapped_cluster(folder, stack):
 
 
 @pytest.mark.thorough
-async def test_all_works_through_the_proxies_of_the_page_and_no_token_goes_round_them(tmp_path, stack):
+async def test_the_documented_proxies_work_and_no_token_bypasses_them(tmp_path, stack):
     made, taps = await tapped_cluster(tmp_path, stack)
     ca = make_proxy_certificate(tmp_path / "proxy")
     trust = ssl.create_default_context(cafile=ca)

@@ -217,7 +217,7 @@ async def test_a_certificate_of_the_cluster_for_somebody_outside_the_group_is_re
     await alone.wait_refused("not in this group")
 
 
-async def test_the_certificate_of_a_removed_coordinator_is_refused_for_good(tmp_path):
+async def test_the_certificate_of_a_removed_coordinator_is_refused_permanently(tmp_path):
     config = group_configs(tmp_path)["c2"]
     config, seat = replace(config, peers={}, seats={}), Seat(raft=f"127.0.0.1:{free_ports(1)[0]}", http="none")
     folder = config.tls.ca.parent
@@ -379,7 +379,7 @@ async def test_only_tls_1_3_is_spoken(alone):
 # What a start refuses.
 
 
-async def test_a_port_in_use_is_named(alone, tmp_path):
+async def test_a_port_in_use_is_reported(alone, tmp_path):
     taken = replace(alone.group.config, folder=tmp_path / "second")
     with pytest.raises(ConfigError, match=r"cannot listen on 127\.0\.0\.1:\d+: Address already in use"):
         await Running(taken).group.start()
@@ -392,7 +392,7 @@ async def test_a_folder_in_use_names_the_process(tmp_path):
             await Running(config).group.start()
 
 
-async def test_a_folder_that_cannot_be_made_is_named(tmp_path):
+async def test_a_folder_that_cannot_be_made_is_reported(tmp_path):
     (tmp_path / "file").write_text("")
     config = group_configs(tmp_path, size=1)["c1"]
     with pytest.raises(ConfigError, match="cannot be used"):
@@ -415,7 +415,7 @@ async def test_certificates_that_do_not_fit_are_refused_at_the_start(tmp_path):
         await Running(configs["c2"]).group.start()
 
 
-async def test_a_rotten_journal_is_refused_and_starts_again_once_it_is_put_back(tmp_path):
+async def test_a_corrupt_journal_is_refused_and_starts_again_once_it_is_restored(tmp_path):
     config = group_configs(tmp_path, size=1)["c1"]
     async with Running(config) as running:
         await running.wait_leading()
@@ -431,7 +431,7 @@ async def test_a_rotten_journal_is_refused_and_starts_again_once_it_is_put_back(
         assert running.ledger.sequence == ["one"]
 
 
-async def test_a_rotten_or_missing_snapshot_is_refused(tmp_path):
+async def test_a_corrupt_or_missing_snapshot_is_refused(tmp_path):
     config = group_configs(tmp_path, size=1)["c1"]
     async with Running(config) as running:
         await running.wait_leading()
@@ -484,7 +484,7 @@ async def test_results_and_applied_commands_arrive_in_order(tmp_path):
         assert running.group.is_ready
 
 
-async def test_a_command_that_raises_has_no_effect_and_the_group_goes_on(tmp_path):
+async def test_a_command_that_raises_has_no_effect_and_the_group_continues(tmp_path):
     """In the stock library one raising command stops the whole group, again after each restart."""
     config = group_configs(tmp_path, size=1)["c1"]
     async with Running(config) as running:

@@ -126,7 +126,7 @@ async def test_killing_a_follower_inside_compactions_loses_nothing_it_acknowledg
 
 
 @pytest.mark.thorough
-async def test_a_group_that_is_killed_as_a_whole_goes_on_where_it_was(tmp_path):
+async def test_a_group_that_is_killed_as_a_whole_continues_where_it_was(tmp_path):
     async with raft_processes(tmp_path, compact_entries=80) as group:
         leader = await group.wait_leader()
         load = Load("a")
@@ -141,7 +141,7 @@ async def test_a_group_that_is_killed_as_a_whole_goes_on_where_it_was(tmp_path):
         assert set(load.acknowledged) <= set(sequence)
 
 
-async def test_a_stopped_leader_answers_nothing_stale_after_it_goes_on(tmp_path):
+async def test_a_stopped_leader_answers_nothing_stale_after_it_continues(tmp_path):
     """I20: two believe that they lead; only the new one's commands and reads succeed."""
     async with raft_processes(tmp_path) as group:
         old = await group.wait_leader()

@@ -92,7 +92,7 @@ async def claim(effects, ordinal, fence=FENCE):
         ((), "?replica=1", "'replica'"),
     ],
 )
-async def test_what_would_lose_claims_is_refused_by_name(start, connect, options, query, said):
+async def test_redis_settings_that_would_lose_claims_are_refused(start, connect, options, query, said):
     server = start(*options, "--cluster-port", str(free_ports(1)[0]))
     with pytest.raises(ConfigError, match=said):
         await connect(server.url + query)
@@ -201,7 +201,7 @@ async def test_the_next_process_notices_an_emptied_server_and_not_a_restarted_on
     assert isinstance(await claim(await connect(server.url, LATER, folder=tmp_path), 0, LATER), Known)
 
 
-async def test_a_step_under_way_keeps_its_result_when_its_claim_is_lost(start, connect):
+async def test_a_step_in_progress_keeps_its_result_when_its_claim_is_lost(start, connect):
     server = start()
     effects = await connect(server.url)
     await claim(effects, 0)

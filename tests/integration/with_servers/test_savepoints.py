@@ -29,7 +29,7 @@ async def refused(running: Cluster, method: str, path: str, body: Any = None, **
     return status, document["error"]["code"], document["error"]["hint"]
 
 
-async def test_what_is_no_savepoint_is_refused_with_a_reason(tmp_path):
+async def test_an_invalid_savepoint_is_refused_with_a_reason(tmp_path):
     async with cluster(tmp_path) as running, Scripted(running, "p1") as one:
         assert await refused(running, "DELETE", "/v1/savepoints/x") == (
             404,
@@ -67,7 +67,7 @@ async def test_what_is_no_savepoint_is_refused_with_a_reason(tmp_path):
         assert [(each["name"], each["epoch"]) for each in listed["savepoints"]] == [("golden", number)]
 
 
-async def test_a_name_is_taken_wherever_an_epoch_is_meant_and_told_once(tmp_path):
+async def test_a_savepoint_name_is_accepted_wherever_an_epoch_is(tmp_path):
     async with cluster(tmp_path) as running, Scripted(running, "p1"):
         first, second = await trigger(running), await trigger(running)
         status, document, _ = await running.call("POST", f"/v1/epochs/{first}/pin", {"name": "golden"})

@@ -198,7 +198,7 @@ async def test_a_connection_needs_at_both_ends_the_key_that_was_registered(join,
 
 
 @pytest.mark.parametrize("key", ["", "#", "#é", "#AAAA", "#" + "A" * 43 + "="])
-async def test_a_peer_without_a_usable_key_gets_nothing_and_is_named(join, key):
+async def test_a_peer_without_a_usable_key_gets_nothing_and_is_reported(join, key):
     b = await join("b")
     b.set_peers({"a": f"ws://127.0.0.1:1{key}"})
 

@@ -28,7 +28,7 @@ async def trigger(running, *, at, wait=True):
 
 
 @pytest.mark.thorough
-async def test_an_epoch_goes_on_when_its_leader_is_killed_in_the_middle(tmp_path):
+async def test_an_epoch_continues_when_its_leader_is_killed_in_the_middle(tmp_path):
     """D7: one report is in, the leader is killed, the other report goes to the next leader, which commits."""
     async with cluster(tmp_path, 3, deadline_ms=20_000) as running:
         leader = await running.leader()
@@ -117,7 +117,7 @@ async def _commits(running, at):
 
 
 @pytest.mark.thorough
-async def test_a_leader_that_slept_steps_down_and_there_is_one_manifest(tmp_path):
+async def test_a_leader_that_paused_steps_down_and_there_is_one_manifest(tmp_path):
     """D6: the leader is stopped with an epoch open, another one finishes it and one more, then it wakes up."""
     async with cluster(tmp_path, 3, deadline_ms=20_000) as running:
         leader = await running.leader()
@@ -164,7 +164,7 @@ async def _follows(running, one):
     return document if document and document["leader"] else None
 
 
-async def test_a_leader_that_is_cut_off_from_the_others_lets_go_and_the_epoch_goes_on(tmp_path):
+async def test_a_leader_that_is_cut_off_from_the_others_lets_go_and_the_epoch_continues(tmp_path):
     """Participants and clients still reach it: it must not keep them."""
     async with cluster(tmp_path, 3, deadline_ms=20_000) as running:
         leader = await running.leader()

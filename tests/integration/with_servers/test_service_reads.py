@@ -100,7 +100,7 @@ async def test_all_coordinators_killed_at_once_keep_history_and_numbers(tmp_path
 
 
 @pytest.mark.thorough
-async def test_a_coordinator_whose_journal_finds_the_disk_full_at_its_fsync_says_so_and_goes_on(tmp_path):
+async def test_a_coordinator_whose_journal_finds_the_disk_full_at_its_fsync_says_so_and_continues(tmp_path):
     async with cluster(tmp_path, 3) as running:
         leader = await running.leader()
         full = next(each for each in running.coordinators if each is not leader)
@@ -125,7 +125,7 @@ async def test_a_coordinator_whose_journal_finds_the_disk_full_at_its_fsync_says
 
 
 @pytest.mark.thorough
-async def test_live_facts_are_the_leaders_whoever_is_asked(tmp_path):
+async def test_any_coordinator_serves_the_leaders_live_data(tmp_path):
     async with cluster(tmp_path, 3, deadline_ms=20_000) as running:
         leader = await running.leader()
         follower = next(each for each in running.coordinators if each is not leader)

@@ -203,7 +203,7 @@ async def test_an_id_that_is_held_by_another_process_is_refused(tmp_path):
         ({"agents": ("buyer/p1",)}, "agent-taken"),
     ],
 )
-async def test_a_registration_that_cannot_be_is_refused_with_its_code(tmp_path, changes, code):
+async def test_an_invalid_registration_is_refused_with_its_code(tmp_path, changes, code):
     async with cluster(tmp_path) as running, Scripted(running, "p1"):
         other = Scripted(running, "p2")
         import aiohttp
@@ -228,7 +228,7 @@ async def test_a_registration_that_cannot_be_is_refused_with_its_code(tmp_path, 
         assert (await trigger(running))["state"] == "committed"
 
 
-async def test_a_coordinator_that_was_killed_goes_on_with_its_history_and_the_sessions(tmp_path):
+async def test_a_coordinator_that_was_killed_continues_with_its_history_and_the_sessions(tmp_path):
     async with cluster(tmp_path) as running, Scripted(running, "p1") as one, Scripted(running, "p2") as two:
         assert (await trigger(running))["state"] == "committed"
         sessions = (one.session, two.session)
@@ -275,7 +275,7 @@ async def test_a_trigger_without_members_and_one_beside_an_open_epoch_are_refuse
             assert (status, document["error"]["code"]) == (409, "epoch-open")
 
 
-async def test_sigterm_ends_in_order_with_open_connections(tmp_path):
+async def test_sigterm_exits_gracefully_with_open_connections(tmp_path):
     async with cluster(tmp_path) as running, Scripted(running, "p1"):
         assert running.c1.ready == f"coordinator c1 of {CLUSTER} ready at {running.c1.url}"
         assert await running.c1.end(signal.SIGTERM) == 0

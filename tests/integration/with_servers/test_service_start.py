@@ -54,7 +54,7 @@ async def test_a_second_process_on_the_same_folder_is_refused(tmp_path):
         await running.leader()
 
 
-async def test_a_port_in_use_is_named(tmp_path):
+async def test_a_port_in_use_is_reported(tmp_path):
     running = made(tmp_path)
     host, port = running.c1.http.split(":")
     with socket.create_server((host, int(port))):
@@ -74,7 +74,7 @@ async def test_a_folder_of_another_coordinator_or_cluster_is_refused(tmp_path):
         assert "not to 'c1' of 'other'" in said or "belongs to cluster 'shop'" in said
 
 
-async def test_a_store_that_is_no_folder_is_named(tmp_path):
+async def test_a_store_that_is_no_folder_is_reported(tmp_path):
     running = made(tmp_path)
     (tmp_path / "file").write_text("x")
     code, said = await attempt(running, config=changed(running, running.store_url, str(tmp_path / "file" / "x")))
@@ -83,7 +83,7 @@ async def test_a_store_that_is_no_folder_is_named(tmp_path):
     assert "Traceback" not in said
 
 
-async def test_a_store_that_cannot_be_written_is_named(tmp_path):
+async def test_a_store_that_cannot_be_written_is_reported(tmp_path):
     """The folder of the cluster is taken by a file: root ignores permissions, this it cannot ignore."""
     running = made(tmp_path)
     (tmp_path / "store" / "shop").write_text("x")
@@ -94,7 +94,7 @@ async def test_a_store_that_cannot_be_written_is_named(tmp_path):
     assert "Traceback" not in said
 
 
-async def test_a_typo_in_the_settings_is_named(tmp_path):
+async def test_a_typo_in_the_settings_is_reported(tmp_path):
     running = made(tmp_path)
     code, said = await attempt(running, config=changed(running, "secret_file =", "secret_fiel ="))
     assert code == 2

@@ -96,7 +96,7 @@ async def test_a_snapshot_that_the_store_does_not_have_aborts_the_epoch_with_its
         assert (await running.call("POST", "/v1/epochs", {"wait": True}))[1]["state"] == "committed"
 
 
-async def test_a_folder_that_takes_no_manifest_holds_a_sealed_epoch_up_until_it_is_mended(tmp_path):
+async def test_a_folder_that_takes_no_manifest_holds_a_sealed_epoch_up_until_it_is_fixed(tmp_path):
     """ENOTDIR, which even root cannot ignore: the folder of the manifests is a file."""
     async with cluster(tmp_path, deadline_ms=1_000) as running, Scripted(running, "p1") as one:
         one.answers = False
@@ -136,7 +136,7 @@ def fill(path: Path) -> Path:
     return filler
 
 
-async def test_a_full_disk_is_told_with_its_errno_and_heals_without_a_restart(tmp_path):
+async def test_a_full_disk_is_reported_with_its_errno_and_heals_without_a_restart(tmp_path):
     with small_disk(tmp_path / "disk", "1m") as disk:
         store = disk / "store"
         store.mkdir()

@@ -58,7 +58,7 @@ async def test_a_service_is_fenced_by_its_url():
         await sink.close()
 
 
-async def test_a_lock_that_is_held_and_a_folder_that_is_not_there_are_said(tmp_path, monkeypatch):
+async def test_a_lock_that_is_held_and_a_folder_that_does_not_exist_are_reported(tmp_path, monkeypatch):
     monkeypatch.setattr("coordinator.runtime.sink_fences.SECONDS", 0.1)
     fence = open_fence("x", f"sqlite:{tmp_path}/out.db#receipts")
     fence.raise_to(1, 1)
@@ -73,7 +73,7 @@ async def test_a_lock_that_is_held_and_a_folder_that_is_not_there_are_said(tmp_p
 
 
 @pytest.mark.parametrize("text", ["receipts", "file:x#receipts", "ftp://x/y", "sqlite://host/x#y", "https:///x"])
-def test_what_is_no_fence_is_refused(text):
+def test_an_invalid_fence_is_refused(text):
     with pytest.raises(ConfigError, match="fences"):
         open_fence("x", text)
 
@@ -90,7 +90,7 @@ def test_a_password_in_a_url_is_in_no_error():
     assert "secret" not in str(error.value)
 
 
-async def test_a_cluster_raises_the_fences_in_its_settings_before_it_restores_and_the_old_life_is_refused(tmp_path):
+async def test_a_cluster_raises_the_fences_in_its_settings_before_it_restores_and_the_old_process_is_refused(tmp_path):
     """The frozen twin: what an old incarnation still has to say reaches no sink, whatever it believes."""
     path = tmp_path / "out.jsonl"
     service = Service()

@@ -210,7 +210,7 @@ async def service():
             await each.close()
 
 
-async def test_a_stored_failure_is_in_doubt_and_holds_up_nothing(service):
+async def test_a_stored_failure_is_in_doubt_and_blocks_nothing(service):
     sink = service.sink(replayed="Stored")
     with pytest.raises(SinkError):
         await outcomes(sink, 500, 200)

@@ -13,7 +13,7 @@ NAMES = [f"case/{number}" for number in range(8)]
 
 @pytest.mark.thorough(but=["disk"])
 @pytest.mark.parametrize("home", ["disk", "postgres", "redis"])
-async def test_they_move_asleep_and_a_shared_ledger_takes_their_answers_anywhere(request, tmp_path, home):
+async def test_sleeping_turns_move_and_a_shared_ledger_accepts_their_answers_anywhere(request, tmp_path, home):
     RUNS.clear()
     PAID.clear()
     settings = {"hosts": [Case], "idle_after": 0.05}

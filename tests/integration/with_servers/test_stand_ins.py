@@ -256,9 +256,7 @@ async def test_a_host_that_is_cut_off_is_fenced_and_its_lease_ends(tmp_path, log
         assert (await shop.made.get("/v1/status"))["takeover"] is None
 
 
-async def test_no_key_stands_in_unasked_and_a_log_that_nobody_finds_costs_a_rollback(
-    tmp_path, log_url, postgres, caplog
-):
+async def test_no_key_recovers_a_log_unasked_and_a_missing_log_costs_a_rollback(tmp_path, log_url, postgres, caplog):
     with postgres.connect() as connection:
         connection.execute(f"CREATE SCHEMA {log_url.rpartition('%3D')[2]}_own")
     async with open_shop(tmp_path, log_url, takeover_after_ms=0) as shop:
@@ -285,7 +283,7 @@ async def test_no_key_stands_in_unasked_and_a_log_that_nobody_finds_costs_a_roll
         assert "b cannot recover a: log: this database, or its schema, has no log of a" in caplog.text
 
 
-async def test_a_late_stand_in_leaves_the_log_to_a_participant_that_is_back(tmp_path, log_url, monkeypatch, caplog):
+async def test_a_late_recovery_worker_leaves_the_log_to_a_returned_participant(tmp_path, log_url, monkeypatch, caplog):
     run, ordered, is_back = recovery_worker.StandIns.run, asyncio.Event(), asyncio.Event()
 
     async def late(self, order):
@@ -308,7 +306,7 @@ async def test_a_late_stand_in_leaves_the_log_to_a_participant_that_is_back(tmp_
         assert (await a.call("desk/main", Order("second")))[0] == 98
 
 
-async def test_a_host_that_loads_pickles_stands_in_for_no_other_key(tmp_path, log_url, caplog):
+async def test_a_host_that_loads_pickles_recovers_no_log_of_another_key(tmp_path, log_url, caplog):
     async with open_shop(tmp_path, log_url) as shop:
         a = await shop.start("a", "main")
         await shop.start("b", allow_cloudpickle=True)
@@ -317,7 +315,7 @@ async def test_a_host_that_loads_pickles_stands_in_for_no_other_key(tmp_path, lo
         assert "its log may have pickles, and it has another key" in caplog.text
 
 
-async def test_no_key_stands_in_on_the_order_of_another_host(tmp_path, log_url, monkeypatch):
+async def test_no_key_recovers_a_log_on_another_hosts_command(tmp_path, log_url, monkeypatch):
     ordered = asyncio.Event()
 
     async def note(*_):

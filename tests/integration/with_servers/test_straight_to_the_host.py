@@ -152,7 +152,7 @@ async def test_callers_follow_agents_that_move_and_need_no_coordinator(tmp_path,
 
 
 @pytest.mark.parametrize("has_store", [True, False])
-async def test_a_host_that_was_replaced_takes_nothing_and_its_answered_calls_are_named(tmp_path, has_store):
+async def test_a_host_that_was_replaced_takes_nothing_and_its_answered_calls_are_reported(tmp_path, has_store):
     async with hosts(tmp_path, takeover_after_ms=1, durability="turn") as (made, _, start), client(made) as team:
         old, new = await start("old", "a"), await start("new", takes=True)
         url, ticket = await url_of(made, "desk/a"), {"type": "Ticket", "body": {}, "token": "early"}

@@ -93,7 +93,7 @@ async def test_streams_are_read_from_anywhere(tmp_path):
             assert [await rest(each) for each in (first, second)] == [[("item", "model2"), ("reply", "model")]] * 2
 
 
-async def test_a_listener_that_does_not_read_holds_up_neither_the_turn_nor_others(tmp_path):
+async def test_a_listener_that_does_not_read_blocks_neither_the_turn_nor_others(tmp_path):
     async with shop(tmp_path) as world:
         leader = await world.made.leader()
         host = await world.join("host", Teller("a"), *(Teller(f"n{number}") for number in range(30)))

@@ -44,7 +44,7 @@ def store(url):
 
 
 @pytest.mark.parametrize("promise", CHECKS)
-def test_it_keeps_the_promise_for_an_ordinary_role(store, promise, monkeypatch):
+def test_the_table_store_meets_its_contract_with_an_ordinary_role(store, promise, monkeypatch):
     monkeypatch.setattr(table, "_PAGE_KEYS", 2)
     CHECKS[promise](store)
 
@@ -108,7 +108,7 @@ def test_a_lost_answer_ends_right(store, monkeypatch):
         assert not failure.value.definite
 
 
-def test_a_connection_that_was_closed_while_idle_is_no_failure(store, sql, role):
+def test_a_connection_that_was_closed_while_idle_is_not_a_failure(store, sql, role):
     for call in (lambda: store.put("a", b"1"), lambda: store.replace("a", b""), lambda: store.size("a")):
         sql("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = %s", [role])
         call()
@@ -144,7 +144,7 @@ def test_a_table_that_cannot_be_read_does_not_look_like_a_missing_object(store, 
     assert "hunter2" not in f"{failure.value} {store.url}"
 
 
-def test_what_it_cannot_work_with_is_refused_before_a_table_is_made(url, sql, role):
+def test_an_unsupported_setup_is_refused_before_a_table_is_created(url, sql, role):
     with pytest.raises(ConfigError, match="synchronous_commit=on"):
         open_store(f"{url}?options=-csynchronous_commit%3Doff", "shop")
     with pytest.raises(ConfigError, match="has no table"):

@@ -221,7 +221,7 @@ async def test_closing_delivers_what_was_handed_over(network: Network) -> None:
 
 @pytest.mark.parametrize("network", ["mqtt"], indirect=True)
 @pytest.mark.parametrize("wakes", [True, False])
-async def test_closing_waits_for_a_slow_broker_but_not_for_ever(network: Network, monkeypatch, wakes: bool) -> None:
+async def test_closing_waits_for_a_slow_broker_but_not_forever(network: Network, monkeypatch, wakes: bool) -> None:
     monkeypatch.setattr("participant.runtime.network.transports.mqtt.CLOSE_SECONDS", 15 if wakes else 0.1)
     a, _ = await network.join("a")
     b, b_sink = await network.join("b")
@@ -284,7 +284,7 @@ async def test_a_port_in_use_is_a_configuration_error_that_names_it(sockets: Net
 
 
 @pytest.mark.parametrize("listen", ["127.0.0.1", "http://x:1", "x:y", ":1", "127.0.0.1:1/path", "h:99999"])
-async def test_what_is_not_host_and_port_is_refused(listen: str) -> None:
+async def test_an_address_without_host_and_port_is_refused(listen: str) -> None:
     with pytest.raises(ConfigError, match="listen"):
         WebSocketTransport(cluster=CLUSTER, participant=participant_id("a"), keys=KEYS, listen=listen)
 
@@ -319,7 +319,7 @@ async def test_a_dialer_with_the_wrong_secret_is_refused_before_any_frame(socket
     assert not b_sink.up
 
 
-async def test_a_peer_of_another_version_is_refused_with_the_way_out(
+async def test_a_peer_of_another_version_is_refused_with_the_remedy(
     sockets: Network, caplog: pytest.LogCaptureFixture
 ) -> None:
     b, b_sink = await sockets.join("b")
@@ -425,7 +425,7 @@ async def test_a_wrong_password_is_told_at_the_start(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("url", ["mqtt://", "http://h:1", "mqtt://h:port", "mqtt://h:1/path", "mqtt:h"])
-def test_what_is_not_a_broker_url_is_refused(url: str) -> None:
+def test_an_invalid_broker_url_is_refused(url: str) -> None:
     with pytest.raises(ConfigError, match="transport"):
         MqttSettings.from_url(url)
 

@@ -152,7 +152,7 @@ async def test_only_that_agent_waits_through_failovers_and_it_resumes_with_its_c
         await until(lambda: list(shop.mails["new"].values) == ["tea", "jam", "egg"])
 
 
-async def test_shards_come_to_rest_among_old_workers_and_a_read_finds_the_new_one(shop):
+async def test_shards_settle_among_old_workers_and_a_read_finds_the_new_one(shop):
     canary = await shop.start("canary", guest=NewMember)
     await order(canary, ANN, "tea")
     await canary.leave()

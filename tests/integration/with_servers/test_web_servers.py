@@ -75,7 +75,7 @@ async def run_program(name, argument):
     assert (ended.returncode, "Traceback" in ended.stderr) == (0, False), ended.stderr
 
 
-async def test_under_gevent_a_blocking_client_holds_up_no_greenlet_and_shows_none_its_loop(tmp_path):
+async def test_under_gevent_a_blocking_client_blocks_no_greenlet_and_shows_none_its_loop(tmp_path):
     async with Participant(hosts=[Talker], folder=tmp_path):
         await run_program("gevent_program", tmp_path)
 

@@ -24,7 +24,7 @@ class Writer(Guest, kind="guest"):
 
 @pytest.mark.thorough(but=["turn"])
 @pytest.mark.parametrize("durability", ["turn", "epoch"])
-async def test_another_host_goes_on_with_files_that_no_epoch_had(tmp_path, log_url, monkeypatch, durability):
+async def test_another_host_continues_with_files_that_no_epoch_had(tmp_path, log_url, monkeypatch, durability):
     monkeypatch.chdir(tmp_path)
     async with open_shop(tmp_path, log_url, durability) as shop:
         a = await shop.start("a", guest=Writer)

@@ -34,7 +34,7 @@ def running(**changes):
 
 
 @pytest.mark.parametrize("refuse", [False, True], ids=["by-the-policy", "by-the-operator"])
-def test_an_epoch_with_a_whole_manifest_and_a_damaged_part_is_passed_over(refuse):
+def test_an_epoch_with_a_whole_manifest_and_a_damaged_part_is_skipped(refuse):
     with running(recovery=True, refuse=refuse) as cluster:
         demand_commits(cluster, 2)
         history = cluster.oracles.history
@@ -54,7 +54,7 @@ def test_the_first_epoch_is_not_damaged_behind_its_seal_if_a_rollback_may_need_i
     assert ("store-rot-sealed" in outcome.fired) == (not recovery)
 
 
-def test_a_world_in_which_somebody_still_leaves_is_not_at_rest():
+def test_a_simulation_with_a_pending_leave_is_not_quiescent():
     with running() as cluster:
         cluster.workload.switch.on = False
         assert cluster.world.run(cluster.world.now + 10 * SECOND, until=cluster.idle)

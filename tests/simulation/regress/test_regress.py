@@ -88,6 +88,6 @@ SLOW = {
 
 @pytest.mark.thorough(but=[file.stem for file in FILES if file.stem not in SLOW])
 @pytest.mark.parametrize("file", FILES, ids=lambda file: file.stem)
-def test_what_was_found_once_stays_mended(file):
+def test_saved_failing_runs_now_pass(file):
     outcome = run(decode_run(file.read_bytes()))
     assert outcome.ok, f"{outcome.kind} {outcome.text}: cleancut simulate replay {file}"

@@ -52,13 +52,13 @@ def test_half_a_pair_is_refused_by_name(tmp_path):
 
 
 @pytest.mark.parametrize("name", ["ca", "../c1", "C1", ""])
-def test_names_that_are_none_are_refused_before_anything_is_written(tmp_path, name):
+def test_invalid_names_are_refused_before_anything_is_written(tmp_path, name):
     with pytest.raises((ConfigError, IllegalName)):
         make_certificates(tmp_path / "keys", {name: []})
     assert not (tmp_path / "keys").exists()
 
 
-def test_a_folder_that_cannot_be_written_is_named(tmp_path):
+def test_a_folder_that_cannot_be_written_is_reported(tmp_path):
     (tmp_path / "file").write_text("")
     with pytest.raises(ConfigError, match="cannot be written"):
         make_certificates(tmp_path / "file" / "keys", {"c1": []})

@@ -142,7 +142,7 @@ def test_an_unknown_flag_is_refused():
         ({"peers": "c2=h:1"}, "is not id=host:raftport:httpport"),
     ],
 )
-def test_a_wrong_value_says_which_and_what_is_right(changed, message):
+def test_an_invalid_value_names_the_setting_and_the_expected_form(changed, message):
     with pytest.raises(ConfigError, match=message):
         load_config(flags={**MINIMAL, **changed})
 
@@ -154,7 +154,7 @@ def test_two_coordinators_at_one_address_are_refused():
         load_config(flags={**MINIMAL, "peers": peers, **{f"tls.{key}": value for key, value in tls.items()}})
 
 
-def test_a_missing_file_is_named(tmp_path):
+def test_a_missing_file_is_reported(tmp_path):
     with pytest.raises(ConfigError, match=r"nowhere.toml: cannot be read: No such file"):
         load_config(tmp_path / "nowhere.toml")
 

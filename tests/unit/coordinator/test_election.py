@@ -24,7 +24,7 @@ def append(election, *entries, now=0):
     return write
 
 
-def test_a_lease_is_free_only_after_a_look_that_began_when_its_time_was_over():
+def test_a_lease_is_free_only_after_a_poll_that_started_after_its_expiry():
     first = leader()
     other, same = follower(first.head, now=5), Found(first.head, None, ())
     other.looked(same, LEAD_NS + 4, 9 * LEAD_NS)
@@ -34,7 +34,7 @@ def test_a_lease_is_free_only_after_a_look_that_began_when_its_time_was_over():
     assert first.leads_until < LEAD_NS
 
 
-def test_each_beat_begins_the_wait_anew():
+def test_each_heartbeat_restarts_the_wait():
     first = leader()
     other = follower(first.head)
     other.looked(Found(append(first).after, None, ()), 2 * LEAD_NS, 2 * LEAD_NS)
@@ -133,7 +133,7 @@ def test_a_silent_leader_gets_the_whole_timeout_unless_its_port_is_closed():
     assert look(other, LEAD_NS + SILENCE_NS).is_free
 
 
-def test_a_leader_outlasts_a_slow_commit_but_knows_that_it_may_have_a_rival():
+def test_a_leader_survives_a_slow_commit_but_knows_that_it_may_have_a_rival():
     first = leader()
     first.silence_ns = SILENCE_NS
     append(first)

@@ -91,7 +91,7 @@ def test_the_rules_also_hold_for_epochs_that_the_ledger_has_forgotten(world):
 
 
 @pytest.mark.parametrize("prefix", ["epochs/", "snapshots/"])
-def test_a_forgotten_epoch_that_is_damaged_is_named_and_stays_until_it_is_mended_or_given_up(world, prefix):
+def test_a_forgotten_epoch_that_is_damaged_is_named_and_stays_until_it_is_fixed_or_given_up(world, prefix):
     world.judge._promised = set
     world.run(12)
     objects, keys = world.bucket.objects, world.judge.keys

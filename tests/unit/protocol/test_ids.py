@@ -91,7 +91,7 @@ def test_an_agent_id_is_two_names_with_one_slash(text: str):
 
 
 @given(st.text())
-def test_the_refusal_of_any_text_is_short_and_safe_to_print(text: str):
+def test_error_messages_for_any_text_are_short_and_printable(text: str):
     refusal = str(IllegalName("participant", text))
     assert refusal.isascii()
     assert refusal.isprintable()

@@ -187,7 +187,7 @@ def test_a_file_that_cannot_be_read_names_the_errno():
         read_secret("/proc/self/mem")
 
 
-def test_a_file_of_somebody_else_is_refused_with_what_to_do():
+def test_a_file_of_somebody_else_is_refused_with_the_remedy():
     """As root, a child gives up its rights first: root may read everything."""
     script = (
         "import os, sys\n"

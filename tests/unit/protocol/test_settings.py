@@ -46,7 +46,7 @@ def test_spellings_of_one_value_are_read_alike(read, meant, typed):
         (settings.decode_text, "line 2 is not UTF-8", ["a\nü".encode("cp1252")]),
     ],
 )
-def test_what_is_not_clear_is_refused_with_its_cause(read, cause, typed):
+def test_an_ambiguous_value_is_refused_with_the_cause(read, cause, typed):
     for each in typed:
         with pytest.raises(ConfigError, match=f"^x: .*{cause}"):
             read("x", each)
@@ -68,7 +68,7 @@ def test_a_duration_with_another_meaning_keeps_its_reading_and_is_told(caplog):
     assert "policy.keep_within_ms: '7M' is read as minutes" in caplog.text
 
 
-def test_a_tilde_is_the_home_folder_unless_data_lies_under_that_name(tmp_path, monkeypatch):
+def test_a_tilde_is_the_home_folder_unless_data_is_stored_under_that_name(tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", "/home/ann")
     assert settings.read_location("x", "file:~/data") == "file:/home/ann/data"
     assert str(settings.read_path("x", "~/data", base=tmp_path)) == "/home/ann/data"

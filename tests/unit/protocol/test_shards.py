@@ -27,6 +27,6 @@ def test_a_named_agent_is_in_no_part_of_a_set():
 
 
 @pytest.mark.parametrize("mask", ["", "0", "-1", "xyz", "f" * 257])
-def test_what_is_no_set_of_shards_is_not_decoded(mask):
+def test_an_invalid_shard_set_is_not_decoded(mask):
     with pytest.raises(msgspec.ValidationError):
         msgspec.convert({"masks": [["a", mask]]}, Shards)

@@ -6,7 +6,7 @@ from typing import get_args
 from simulations.processes.chaos.faults import FREEZE_MS, PAUSE_MS, WEIGHTS, NetworkKind, faults, network_rounds
 
 
-def test_same_seed_draws_the_same_failures():
+def test_the_same_seed_generates_the_same_failures():
     assert list(islice(faults(7, 4), 50)) == list(islice(faults(7, 4), 50))
     assert list(islice(faults(7, 4), 50)) != list(islice(faults(8, 4), 50))
 

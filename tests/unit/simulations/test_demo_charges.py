@@ -16,7 +16,7 @@ def test_each_order_charged_once_with_its_receipt_and_price_is_right():
     assert (found.charges, found.cents, problems) == (2, price(1) + price(2), [])
 
 
-def test_charge_that_the_cut_does_not_have_yet_is_no_problem():
+def test_charge_that_the_cut_does_not_have_yet_is_not_a_problem():
     assert audit_orders([charged(1), charged(2)], {1: "r1"})[1] == []
 
 

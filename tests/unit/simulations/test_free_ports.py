@@ -17,7 +17,7 @@ def test_another_process_that_searches_at_the_same_place_gets_none_of_our_ports(
     assert set(map(int, theirs)).isdisjoint(ours)
 
 
-def test_a_port_on_which_somebody_listens_is_passed_over():
+def test_a_port_on_which_somebody_listens_is_skipped():
     [port] = ports.free_ports(1)
     with socket.create_server(("127.0.0.1", port)):
         ports._next = port

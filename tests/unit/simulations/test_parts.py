@@ -45,7 +45,7 @@ def test_events_of_one_instant_come_in_every_order_over_seeds_and_in_one_order_p
     assert len({tuple(order(seed)) for seed in range(100)}) == 6
 
 
-def test_a_process_that_sleeps_does_later_what_came_and_a_dead_one_never():
+def test_a_paused_process_handles_events_later_and_a_dead_one_never():
     world = World(Trace(), steps_max=100)
     process = Process(world, stream(0, "p"), "p")
     found: list[str] = []
@@ -61,7 +61,7 @@ def test_a_process_that_sleeps_does_later_what_came_and_a_dead_one_never():
     assert found == ["first", "second"]
 
 
-def test_a_timer_that_was_taken_back_does_not_ring():
+def test_a_cancelled_timer_does_not_fire():
     world = World(Trace(), steps_max=100)
     process = Process(world, stream(0, "p"), "p")
     found: list[str] = []

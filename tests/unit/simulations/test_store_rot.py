@@ -47,7 +47,7 @@ def test_damage_never_leaves_the_bytes_as_they_were(how, data):
 
 
 @pytest.mark.parametrize("disk", [False, True])
-def test_a_spoiled_object_is_known_as_it_was_meant_and_read_as_it_is(disk):
+def test_a_corrupted_object_reads_as_corrupt_and_its_original_is_remembered(disk):
     """However it was spoiled: the judges see what was written, readers what lies there."""
     for seed in range(12):
         where = Put(disk=disk, seed=seed)
@@ -67,7 +67,7 @@ def test_a_spoiled_object_is_known_as_it_was_meant_and_read_as_it_is(disk):
 
 
 @pytest.mark.parametrize("disk", [False, True])
-def test_the_right_bytes_put_again_mend_what_was_spoiled(disk):
+def test_the_right_bytes_put_again_fix_what_was_spoiled(disk):
     for seed in range(12):
         where = Put(disk=disk, seed=seed)
         key, _ = where.put(DATA)

@@ -39,12 +39,12 @@ def played(options, seconds):
 
 
 @pytest.mark.parametrize("seed", [2005881, 2006150, 2007995, 2010833, 2014828, 2018814, 2019594, 2092149])
-def test_agents_of_a_drawn_world_with_narrow_channels_say_no_more_than_these_carry(seed):
+def test_generated_traffic_stays_within_narrow_channel_capacity(seed):
     """Each of these seeds had drawn agents that say more."""
     assert 0 < load(draw_run(seed).options) <= DRAWN_LOAD_MAX + 0.001
 
 
-def test_narrow_channels_are_drawn_all_the_same_and_wide_ones_slow_nobody_down():
+def test_narrow_channels_are_drawn_anyway_and_wide_ones_slow_nobody_down():
     narrow = 0
     for seed in range(600):
         options = draw_options(seed)
@@ -58,7 +58,7 @@ def test_narrow_channels_are_drawn_all_the_same_and_wide_ones_slow_nobody_down()
 @pytest.mark.thorough(but=["bank-mesh"])
 @pytest.mark.parametrize("topology", ["line", "mesh", "star", "one-way", "isolated"])
 @pytest.mark.parametrize("workload", ["bank", "pipeline", "growth"])
-def test_what_agents_say_is_about_what_is_computed(workload, topology):
+def test_actual_traffic_is_close_to_the_estimate(workload, topology):
     options = options_of(workload=workload, topology=topology, nodes=3)
     given, _ = played(options, 12)
     computed = kind_of(options).says(options, targets_of(options)) * 12 * SECOND / options.tick_ns
@@ -89,7 +89,7 @@ def test_slower_agents_have_the_load_that_worlds_are_drawn_with():
     assert options.tick_ns == pytest.approx(before, rel=0.01)
 
 
-def test_a_queue_lasts_for_a_round_trip_a_message_and_longer_while_more_is_said():
+def test_a_queue_lasts_for_a_round_trip_a_message_and_longer_while_more_is_reported():
     narrow = {"nodes": 2, "window_bytes": 1, "tick_ns": 200 * MS}
     quiet, busy = options_of(workload="ring", **narrow), options_of(workload="pipeline", burst=3, **narrow)
     assert drained_ns(quiet, 100) == 100 * round_trip_ns(quiet)

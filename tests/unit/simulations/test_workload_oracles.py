@@ -24,7 +24,7 @@ def talk(left, right, *said, turns=True):
     check_talk(7, "one.1-two.1", left, right, [OnItsWay(*each) for each in said], turns=turns)
 
 
-def test_transcripts_fit_where_the_floor_is_on_its_way_or_with_one_side():
+def test_transcripts_are_consistent_with_the_floor_in_flight_or_at_one_side():
     talk(Side("one", 3, TEXTS[:3]), Side("two", 2, TEXTS[:2]), ("two", 2, "c"))
     talk(Side("one", 3, TEXTS[:3]), Side("two", 3, TEXTS[1:3], floor=True))
     talk(Side("one", 4, TEXTS), Side("two", 2, TEXTS[:2]), ("two", 2, "c"), ("two", 3, "d"), turns=False)
@@ -70,7 +70,7 @@ def test_an_effect_that_is_done_twice_at_its_position_is_a_violation():
         effects.apply(Position("p1-1", "talker/p1", b"m" * 16, 1), "say", 8)
 
 
-def test_agents_that_were_restored_have_the_positions_of_their_former_life():
+def test_agents_that_were_restored_have_the_positions_of_their_former_process():
     effects = Effects()
     effects.apply(Position(effects.origin("p1-1"), "talker/p1", b"m" * 16, 0), "say", 5)
     effects.descends("p1-2", "p1-1")
@@ -112,7 +112,7 @@ def step(before, segments, *, written, touched, keys=100):
 BASE = (("one", 500), ("two", 500))
 
 
-def test_an_epoch_may_write_what_changed_and_what_takes_the_place_of_something():
+def test_an_epoch_may_write_what_changed_and_what_replaces_something():
     first, what = step(None, BASE, written=1000, touched=100)
     assert what == ""
     part, what = step(first, (*BASE, ("new", 300)), written=1300, touched=110)
@@ -142,14 +142,14 @@ def test_overlays_are_merged_only_when_there_are_many():
     assert (what, merged.overlays) == ("merged", 1)
 
 
-def test_a_field_is_written_anew_only_after_half_of_it_was_touched():
+def test_a_field_is_rewritten_only_after_half_of_it_was_touched():
     first, _ = step(None, BASE, written=1000, touched=100)
     with pytest.raises(Violation, match="100 entries are rewritten, but only 10 were touched"):
         step(first, (("all", 1000),), written=1000, touched=110)
     assert isinstance(first, Part)
 
 
-def test_a_field_that_is_written_anew_may_begin_with_the_same_segments():
+def test_a_field_that_is_rewritten_may_begin_with_the_same_segments():
     """Of entries that nobody has touched: what was added since is more than half of them, and is in segments of its own
     now.
     """
@@ -193,7 +193,7 @@ def test_a_chunk_that_some_epoch_names_and_that_is_gone_or_another_is_a_violatio
 # ---------------------------------------------------------------------------------------------------
 
 
-def test_a_receiver_tells_lost_late_and_twice_apart():
+def test_a_receiver_distinguishes_lost_late_and_duplicate_messages():
     next_of, gaps = {}, {}
     found = [arrived(next_of, gaps, 1, number) for number in (4, 5, 8, 7, 7, 4)]
     assert found == ["", "", "", "late", "twice", "twice"]

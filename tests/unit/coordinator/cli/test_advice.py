@@ -20,12 +20,12 @@ from protocol.advice import PLACED, with_place
     ],
     ids=range(5),
 )
-def test_the_place_goes_into_each_command_that_needs_it(wanted):
+def test_suggested_commands_include_the_cluster_location(wanted):
     assert with_place(wanted.replace("@", ""), ("--dir", "a b")) == wanted.replace("@", " --dir 'a b'")
 
 
 @pytest.mark.parametrize("words", PLACED)
-def test_these_commands_take_the_place(words):
+def test_suggested_commands_accept_the_location_option(words):
     found = root
     for word in words.split():
         found = found.get_command(click.Context(root), word)

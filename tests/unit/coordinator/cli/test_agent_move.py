@@ -29,7 +29,7 @@ def changes(api: FakeApi) -> list[str]:
     return [asked.path for asked in api.asked if asked.method != "GET"]
 
 
-def test_takes_an_epoch_and_goes_on_from_it(ask: Cli, world: FakeApi) -> None:
+def test_takes_an_epoch_and_continues_from_it(ask: Cli, world: FakeApi) -> None:
     ended = ask(*MOVE)
     assert ended.code == 0, ended.err
     assert "worker/a is on p2; the cluster was paused for 1.2 s" in ended.out
@@ -65,7 +65,7 @@ def test_an_agent_that_is_there_already_costs_nothing(ask: Cli, world: FakeApi) 
     assert changes(world) == []
 
 
-def test_an_epoch_that_is_under_way_is_waited_for(ask: Cli, world: FakeApi) -> None:
+def test_an_epoch_that_is_in_progress_is_waited_for(ask: Cli, world: FakeApi) -> None:
     world.on(
         "POST", "/v1/epochs", error(409, "epoch-open", "epoch 6 is open"), error(409, "too-soon", "in 0.1 s"), COMMITTED
     )
@@ -81,7 +81,7 @@ def test_an_epoch_that_is_aborted_moves_nothing(ask: Cli, world: FakeApi) -> Non
     assert changes(world) == ["/v1/epochs"]
 
 
-def test_a_target_that_cannot_take_the_state_is_named(ask: Cli, world: FakeApi) -> None:
+def test_a_target_that_cannot_take_the_state_is_reported(ask: Cli, world: FakeApi) -> None:
     failure = {"participant": "p2", "kind": "unfit", "cause": "agent worker/a: no field x"}
     world.on("POST", "/v1/epochs/7/restore", {"incarnation": 2, "state": "failed", "failure": failure})
     ended = ask(*MOVE)

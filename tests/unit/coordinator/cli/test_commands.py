@@ -69,7 +69,7 @@ COMMANDS_THAT_WRITE = [
 
 
 @pytest.mark.parametrize("command", COMMANDS_THAT_READ + COMMANDS_THAT_WRITE, ids=" ".join)
-def test_no_coordinator_reachable_is_exit_5_and_says_where_it_was_sought(cli: Cli, command: tuple[str, ...]) -> None:
+def test_no_coordinator_reachable_exits_with_5_and_says_where_it_was_sought(cli: Cli, command: tuple[str, ...]) -> None:
     ended = cli("--coordinators", "127.0.0.1:1", *command)
     assert (ended.code, ended.out) == (5, "")
     assert "127.0.0.1:1: connection refused" in ended.err
@@ -85,7 +85,7 @@ class RefusingApi:
 
 
 @pytest.mark.parametrize("command", COMMANDS_THAT_READ + COMMANDS_THAT_WRITE, ids=" ".join)
-def test_a_wrong_token_is_exit_6_with_what_to_do(ask: Cli, api: FakeApi, command: tuple[str, ...]) -> None:
+def test_a_wrong_token_exits_with_6_with_the_remedy(ask: Cli, api: FakeApi, command: tuple[str, ...]) -> None:
     RefusingApi(api, error(401, "wrong-token", "the token is not one of this cluster"))
     ended = ask(*command)
     assert (ended.code, ended.out) == (6, "")
@@ -105,7 +105,7 @@ def test_an_error_is_one_json_document_too(ask: Cli, api: FakeApi, command: tupl
 @pytest.mark.parametrize(
     "command", [each for each in COMMANDS_THAT_READ + COMMANDS_THAT_WRITE if "7" in each], ids=" ".join
 )
-def test_an_unknown_epoch_is_exit_3(ask: Cli, api: FakeApi, command: tuple[str, ...]) -> None:
+def test_an_unknown_epoch_exits_with_3(ask: Cli, api: FakeApi, command: tuple[str, ...]) -> None:
     RefusingApi(api, error(404, "no-epoch", "there is no epoch 7; the newest is 3"))
     ended = ask(*command)
     assert ended.code == 3
@@ -165,7 +165,7 @@ def test_an_answer_of_another_build_is_never_a_traceback(
     ],
     ids=" ".join,
 )
-def test_wrong_usage_is_exit_2_before_anything_is_asked(ask: Cli, api: FakeApi, arguments: tuple[str, ...]) -> None:
+def test_wrong_usage_exits_with_2_before_anything_is_asked(ask: Cli, api: FakeApi, arguments: tuple[str, ...]) -> None:
     ended = ask(*arguments)
     assert (ended.code, ended.out) == (2, "")
     assert ended.err.startswith("cleancut: ")
@@ -197,12 +197,12 @@ def test_hostile_names_from_the_cluster_do_not_reach_the_terminal(ask: Cli, api:
     assert len(shown.out.splitlines()) == 2
 
 
-def test_a_failing_store_is_exit_1_and_not_unreachable(ask: Cli, api: FakeApi) -> None:
+def test_a_failing_store_exits_with_1_and_not_unreachable(ask: Cli, api: FakeApi) -> None:
     api.refuse("POST", "/v1/epochs/3/verify", 503, "store-failed", "store get of 'x' failed: EIO")
     assert ask("epoch", "verify", "3").code == 1
 
 
-def test_a_bug_of_ours_is_a_sentence_and_with_debug_a_traceback(
+def test_an_internal_error_prints_one_line_or_a_traceback_with_debug(
     ask: Cli, api: FakeApi, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def broken(_method: str, _path: str) -> Answer:
@@ -220,7 +220,7 @@ def test_a_bug_of_ours_is_a_sentence_and_with_debug_a_traceback(
 # --- what is shown --------------------------------------------------------------------------------------------------
 
 
-def test_status_in_words_and_as_a_document(ask: Cli, api: FakeApi) -> None:
+def test_status_is_available_as_text_and_json(ask: Cli, api: FakeApi) -> None:
     document = {
         "cluster": "shop",
         "term": 3,
@@ -325,7 +325,7 @@ def test_epoch_trigger_waits_and_tells_how_it_ended(ask: Cli, api: FakeApi) -> N
     assert ask("epoch", "trigger", "--no-wait").out == "epoch 14 started\n"
 
 
-def test_an_epoch_that_was_triggered_and_aborts_is_exit_1_with_the_culprit(ask: Cli, api: FakeApi) -> None:
+def test_an_epoch_that_was_triggered_and_aborts_exits_with_1_with_the_culprit(ask: Cli, api: FakeApi) -> None:
     api.on("POST", "/v1/epochs", Answer(status=201, document=ABORTED))
     ended = ask("epoch", "trigger")
     assert (ended.code, ended.out) == (1, "")
@@ -335,14 +335,14 @@ def test_an_epoch_that_was_triggered_and_aborts_is_exit_1_with_the_culprit(ask: 
     assert (as_json.code, as_json.document) == (1, ABORTED)
 
 
-def test_a_trigger_that_is_refused_is_exit_6(ask: Cli, api: FakeApi) -> None:
+def test_a_trigger_that_is_refused_exits_with_6(ask: Cli, api: FakeApi) -> None:
     api.refuse("POST", "/v1/epochs", 409, "epoch-open", "epoch 13 is open", "wait for it, or abort it")
     ended = ask("epoch", "trigger")
     assert ended.code == 6
     assert ended.err == "cleancut: epoch 13 is open\n  wait for it, or abort it\n"
 
 
-def test_an_epoch_that_is_still_open_is_told_once_and_not_asked_for_again(ask: Cli, api: FakeApi) -> None:
+def test_an_epoch_that_is_still_open_is_reported_once_and_not_asked_for_again(ask: Cli, api: FakeApi) -> None:
     api.refuse("POST", "/v1/epochs", 504, "still-open", "epoch 13 has not ended within 75 s")
     assert ask("epoch", "trigger").code == 5
     assert len(api.asked) == 1
@@ -443,7 +443,7 @@ def test_agents_of_an_epoch_are_listed_without_an_agent(ask: Cli, api: FakeApi) 
     assert ask("epoch", "state", "1").out.splitlines()[1].split()[:2] == ["a/b", "p1"]
 
 
-def test_doctor_goes_on_after_one_check_failed_and_its_code_is_the_gravest(
+def test_doctor_continues_after_one_check_failed_and_its_code_is_the_gravest(
     cli: Cli, api: FakeApi, second_api: FakeApi
 ) -> None:
     api.on("GET", "/healthz", Answer(status=503, document={"ready": False, "reasons": ["no leader"]}))
@@ -461,7 +461,7 @@ def test_doctor_goes_on_after_one_check_failed_and_its_code_is_the_gravest(
     assert [check["name"] for check in document["checks"] if not check["ok"]] == ["journal disk"]
 
 
-def test_doctor_names_a_secret_that_cannot_be_used_and_goes_on(cli: Cli, api: FakeApi) -> None:
+def test_doctor_names_a_secret_that_cannot_be_used_and_continues(cli: Cli, api: FakeApi) -> None:
     api.on("GET", "/healthz", {"ready": True})
     ended = cli("doctor", "--coordinators", api.address, "--secret-file", "/no/such/secret")
     assert ended.code == 1

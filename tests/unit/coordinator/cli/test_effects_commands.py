@@ -73,9 +73,7 @@ TURN = {
         (("agent", "history", "buyer/a", "--limit", "many"), "--limit"),
     ],
 )
-def test_what_makes_no_sense_is_refused_before_anybody_is_asked(
-    ask: Cli, api: FakeApi, arguments: Any, said: str
-) -> None:
+def test_invalid_arguments_are_refused_before_any_request(ask: Cli, api: FakeApi, arguments: Any, said: str) -> None:
     ended = ask(*arguments)
     assert ended.code == 2
     assert said in ended.err
@@ -95,7 +93,7 @@ def test_what_makes_no_sense_is_refused_before_anybody_is_asked(
         (504, "unknown-outcome", 5),
     ],
 )
-def test_a_word_that_is_not_taken_ends_with_the_reason(
+def test_a_refused_decision_exits_with_the_reason(
     ask: Cli, api: FakeApi, monkeypatch: pytest.MonkeyPatch, status: int, code: str, exit_code: int
 ) -> None:
     # No time is left for a second round, and plenty for the first, however busy the machine is.
@@ -112,7 +110,7 @@ def test_a_word_that_is_not_taken_ends_with_the_reason(
         assert ended.document["error"]["code"] == code
 
 
-def test_effects_are_a_table_and_whoever_is_missing_is_named(ask: Cli, api: FakeApi) -> None:
+def test_effects_are_a_table_and_whoever_is_missing_is_reported(ask: Cli, api: FakeApi) -> None:
     answer = {
         "effects": [EFFECT, DONE],
         "more": True,
@@ -155,7 +153,7 @@ def test_an_answer_of_another_build_is_shown_as_far_as_it_goes(ask: Cli, api: Fa
             assert ask(*arguments).code == 0, (path, document)
 
 
-def test_settling_says_what_it_came_to(ask: Cli, api: FakeApi) -> None:
+def test_settling_reports_the_outcome(ask: Cli, api: FakeApi) -> None:
     path = f"/v1/effects/{TOKEN}/settle"
     api.on("POST", path, {"participant": "p1", "duplicate": False, "effect": DONE})
     ended = ask("effects", "settle", TOKEN, "--result", '{"number": 7}')
@@ -177,9 +175,7 @@ def test_settling_says_what_it_came_to(ask: Cli, api: FakeApi) -> None:
     )
 
 
-def test_a_word_is_said_again_where_its_answer_was_lost_since_the_same_word_is_taken_once(
-    ask: Cli, api: FakeApi, second_api: FakeApi, cli: Cli
-) -> None:
+def test_a_decision_is_resent_after_a_lost_response(ask: Cli, api: FakeApi, second_api: FakeApi, cli: Cli) -> None:
     path = f"/v1/questions/{TOKEN}/answer"
     api.on("POST", path, Answer(cut=True))
     second_api.on("POST", path, {"duplicate": True, "question": QUESTION})
@@ -246,7 +242,7 @@ def test_a_history_says_turn_by_turn_what_was_done(ask: Cli, api: FakeApi) -> No
     assert ask("agent", "history", "buyer/a").code == 6
 
 
-def test_who_waits_is_in_status_and_participants(ask: Cli, api: FakeApi) -> None:
+def test_status_and_participants_show_waiting_agents(ask: Cli, api: FakeApi) -> None:
     agents = [
         {"participant": "p1", "agent": f"buyer/{n}", "cause": "in-doubt", "step": "s", "token": "t"} for n in range(3)
     ]

@@ -22,7 +22,7 @@ STREAM = (
 )
 
 
-def test_events_are_lines_and_a_stream_that_ends_is_exit_5(ask: Cli, api: FakeApi) -> None:
+def test_events_are_lines_and_a_stream_that_ends_exits_with_5(ask: Cli, api: FakeApi) -> None:
     api.on("GET", "/v1/events", Answer(raw=STREAM))
     ended = ask("events", "--since", "0")
     assert ended.code == 5
@@ -42,14 +42,14 @@ def test_events_as_documents_one_per_line_up_to_a_count(ask: Cli, api: FakeApi) 
     assert [json.loads(line)["kind"] for line in ended.out.splitlines()] == ["stream", "gap", "epoch-committed"]
 
 
-def test_nobody_who_answers_is_exit_5_and_a_refusal_exit_6(cli: Cli, ask: Cli, api: FakeApi) -> None:
+def test_no_response_exits_with_5_and_a_refusal_with_6(cli: Cli, ask: Cli, api: FakeApi) -> None:
     assert cli("--coordinators", "127.0.0.1:1", "events").code == 5
     api.refuse("GET", "/v1/events", 429, "too-many-readers", "64 event streams are open already")
     assert ask("events").code == 6
 
 
 @pytest.mark.parametrize("stream", [b"data: {\n\n", b"data: " + b"[" * 100_000 + b"\n\n"])
-def test_what_is_not_an_event_ends_in_a_sentence(stream: bytes) -> None:
+def test_an_invalid_event_gives_a_one_line_error(stream: bytes) -> None:
     with pytest.raises(Failure, match="not an event"):
         list(parsed(stream.splitlines(keepends=True)))
 

@@ -79,7 +79,7 @@ def test_the_same_fork_again_writes_nothing(made: Made, cli: Cli) -> None:
     assert bytes_of(made.folder) == before
 
 
-def test_a_fork_that_was_interrupted_goes_on(made: Made, cli: Cli) -> None:
+def test_a_fork_that_was_interrupted_continues(made: Made, cli: Cli) -> None:
     assert cli("epoch", "fork", "3", *options(made)).code == Exit.DONE
     whole = bytes_of(made.folder / "store" / "try")
     for gone in (FORK_KEY, manifest_key(3)):
@@ -113,7 +113,7 @@ def test_a_store_that_holds_something_else_is_no_place_for_a_fork(made: Made, cl
     assert list(store.list("epochs/")) == [manifest_key(3)]
 
 
-def test_an_epoch_that_is_not_there_or_is_damaged_is_not_forked(made: Made, cli: Cli) -> None:
+def test_an_epoch_that_does_not_exist_or_is_damaged_is_not_forked(made: Made, cli: Cli) -> None:
     assert cli("epoch", "fork", "9", *options(made)).code == Exit.NOT_FOUND
     place = made.file(f"packs/{made.pack[3:5]}/{made.pack[3:]}")
     place.chmod(0o600)
@@ -135,7 +135,7 @@ def test_an_epoch_signed_with_another_secret_is_not_forked(made: Made, cli: Cli,
     assert "signature" in refused.err
 
 
-def test_nobody_takes_a_changed_fork_document_for_none_or_for_one_that_does_effects(made: Made, cli: Cli) -> None:
+def test_a_modified_fork_document_never_enables_effects(made: Made, cli: Cli) -> None:
     assert cli("epoch", "fork", "3", *options(made)).code == Exit.DONE
     place = made.folder / "store" / "try" / FORK_KEY
     store = open_store(str(made.folder / "store"), cluster_name("try"), writable=False)

@@ -155,7 +155,7 @@ def test_the_document_names_files_and_no_secret(cli: Cli, tmp_path: Path) -> Non
         ("c1=h:1:2,c2=h:3:4", "take 1, 3 or 5"),
     ],
 )
-def test_a_wrong_list_of_coordinators_is_exit_2(cli: Cli, tmp_path: Path, listed: str, problem: str) -> None:
+def test_a_wrong_list_of_coordinators_exits_with_2(cli: Cli, tmp_path: Path, listed: str, problem: str) -> None:
     ended = cli("keys", "init", tmp_path / "k", "--coordinators", listed)
     assert ended.code == 2, ended.err
     assert problem in ended.err

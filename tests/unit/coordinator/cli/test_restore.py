@@ -84,7 +84,7 @@ def test_an_epoch_that_cannot_be_gone_back_to_ends_with_its_own_code(
     assert restores(world) == []
 
 
-def test_latest_goes_on_where_the_newest_is_damaged_and_says_so(ask: Cli, world: FakeApi) -> None:
+def test_latest_continues_where_the_newest_is_damaged_and_says_so(ask: Cli, world: FakeApi) -> None:
     """The coordinators decide how far back, by their policy."""
     world.refuse("POST", "/v1/epochs/5/check", 422, "corrupt", "pack x is damaged")
     cause = "operator; epoch 3 in place of 5, 2 epochs and 20 s further back: pack x is damaged"
@@ -114,7 +114,7 @@ def test_renames_and_losses_go_along_with_check_and_restore(ask: Cli, world: Fak
         ("--app", "x:y"),
     ],
 )
-def test_wrong_words_are_wrong_usage(ask: Cli, world: FakeApi, arguments: tuple[str, ...]) -> None:
+def test_invalid_arguments_are_a_usage_error(ask: Cli, world: FakeApi, arguments: tuple[str, ...]) -> None:
     assert ask(*RESTORE, "--yes", *arguments).code == 2
     assert restores(world) == []
 
@@ -139,7 +139,7 @@ def test_an_incarnation_that_does_not_begin_is_a_failure_with_its_cause(
     assert "p1: agent buyer/main: no field x" in ended.err
 
 
-def test_one_that_does_not_end_in_time_says_that_it_goes_on(ask: Cli, world: FakeApi) -> None:
+def test_one_that_does_not_end_in_time_says_that_it_continues(ask: Cli, world: FakeApi) -> None:
     world.on("GET", "/v1/incarnations", {"incarnation": 2, "rollbacks": [BEGUN]})
     ended = ask(*RESTORE, "--yes", "--timeout", "0.5")
     assert ended.code == 1

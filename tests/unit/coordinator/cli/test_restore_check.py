@@ -64,7 +64,7 @@ def store(made: Made) -> tuple[object, ...]:
     return ("--store", made.folder / "store", "--secret-file", made.secret_file)
 
 
-def test_code_that_fits_says_what_happens_to_each_agent_and_exits_0(cli: Cli, made: Made, app: str) -> None:
+def test_compatible_code_says_what_happens_to_each_agent_and_exits_0(cli: Cli, made: Made, app: str) -> None:
     ended = cli(*CHECK, *store(made), "--app", f"{app}:agents")
     assert (ended.code, ended.err) == (0, "")
     assert "buyer/main" in ended.out
@@ -83,7 +83,7 @@ def test_agents_as_objects_also_say_who_is_missing_from_the_epoch(cli: Cli, made
         assert document["ok"] is True
 
 
-def test_without_code_every_agent_is_unclaimed_and_it_is_exit_6(cli: Cli, made: Made) -> None:
+def test_without_code_every_agent_is_unclaimed_and_it_exits_with_6(cli: Cli, made: Made) -> None:
     ended = cli(*CHECK, *store(made))
     assert ended.code == 6
     assert "nobody here declares it or takes agents of kind buyer (it was on p1)" in ended.out
@@ -101,9 +101,7 @@ def test_without_code_every_agent_is_unclaimed_and_it_is_exit_6(cli: Cli, made: 
         ("same", "orders that the epoch holds, and has the new field purchases"),
     ],
 )
-def test_code_that_does_not_fit_is_exit_6_and_named(
-    cli: Cli, made: Made, app: str, attribute: str, problem: str
-) -> None:
+def test_incompatible_code_exits_with_6_and_named(cli: Cli, made: Made, app: str, attribute: str, problem: str) -> None:
     ended = cli(*CHECK, *store(made), "--app", f"{app}:{attribute}", "--json")
     assert ended.code == 6
     document = ended.document
@@ -121,7 +119,7 @@ def test_code_that_does_not_fit_is_exit_6_and_named(
         ("x", "No module"),
     ],
 )
-def test_an_app_that_is_none_is_exit_2(cli: Cli, made: Made, app: str, suffix: str, problem: str) -> None:
+def test_an_invalid_app_exits_with_2(cli: Cli, made: Made, app: str, suffix: str, problem: str) -> None:
     ended = cli(*CHECK, *store(made), "--app", f"{app}{suffix}")
     assert ended.code == 2
     assert problem in ended.err
@@ -165,7 +163,7 @@ def test_an_answer_that_does_not_say_that_all_is_well_does_not_pass_for_it(ask: 
     assert ask(*CHECK).code == 6
 
 
-def test_options_that_do_not_go_together_are_exit_2(cli: Cli, ask: Cli, made: Made) -> None:
+def test_options_that_do_not_go_together_exit_with_2(cli: Cli, ask: Cli, made: Made) -> None:
     assert ask(*CHECK, "--app", "x:y").code == 2
     assert cli("epoch", "restore", "3", "--store", made.folder / "store").code == 2
     assert ask("epoch", "restore", "3", "--allow-unclaimed").code == 2

@@ -30,7 +30,7 @@ def asked(api: FakeApi) -> list[tuple[str, str]]:
         (error(409, "full", "there are 256 savepoints; at most 256 are kept"), 6),
     ],
 )
-def test_what_the_coordinators_refuse_is_said_with_its_own_exit_code(
+def test_what_the_coordinators_refuse_is_reported_with_its_own_exit_code(
     ask: Cli, api: FakeApi, answer: Answer, code: int
 ) -> None:
     api.on("POST", "/v1/epochs/12/pin", answer)
@@ -39,7 +39,7 @@ def test_what_the_coordinators_refuse_is_said_with_its_own_exit_code(
     assert answer.document["error"]["message"] in ended.err
 
 
-def test_a_name_that_nothing_has_is_exit_3_with_the_nearest(ask: Cli, api: FakeApi) -> None:
+def test_an_unknown_name_exits_with_3_and_suggests_the_nearest(ask: Cli, api: FakeApi) -> None:
     api.on("DELETE", "/v1/savepoints/xx", NOBODY)
     api.on("GET", "/v1/epochs/xx", NOBODY)
     for command in (("unpin", "xx"), ("show", "xx"), ("pin", "xx", "y"), ("verify", "xx"), ("restore", "xx", "--yes")):
@@ -70,7 +70,7 @@ def test_pinned_and_pinned_again_and_taken_back(ask: Cli, api: FakeApi) -> None:
     assert "kept no longer than others" in ask("epoch", "unpin", "x").out
 
 
-def test_latest_is_made_a_number_before_it_is_named(ask: Cli, api: FakeApi) -> None:
+def test_latest_is_made_a_number_before_it_is_reported(ask: Cli, api: FakeApi) -> None:
     """Where an answer is lost, the same is asked again: it must be the same epoch."""
     api.on("GET", "/v1/epochs/latest", COMMITTED)
     api.on("GET", "/v1/epochs/other", COMMITTED)
@@ -101,7 +101,7 @@ def test_an_epoch_that_aborts_gets_no_name(ask: Cli, api: FakeApi) -> None:
 
 
 @pytest.mark.parametrize("options", [(), ("--json",)])
-def test_an_epoch_that_commits_and_cannot_be_named_is_told_with_its_number(
+def test_an_epoch_that_commits_and_cannot_be_named_is_reported_with_its_number(
     ask: Cli, api: FakeApi, options: tuple[str, ...]
 ) -> None:
     api.on("GET", "/v1/savepoints", {"savepoints": []})

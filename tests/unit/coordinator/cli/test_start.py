@@ -256,7 +256,7 @@ def test_a_broken_command_of_another_package_breaks_nothing_else(
     monkeypatch.delitem(sys.modules, "extra_commands", raising=False)
 
 
-def test_damaged_distributions_are_passed_over(tmp_path: Path) -> None:
+def test_damaged_distributions_are_skipped(tmp_path: Path) -> None:
     install(tmp_path, "[cleancut.commands", "")
     (tmp_path / "bad-1.dist-info").mkdir()
     (tmp_path / "bad-1.dist-info" / "entry_points.txt").write_bytes(b"\xff\xfe[cleancut.commands]\n")
@@ -277,7 +277,7 @@ def test_the_demo_is_one_of_the_commands() -> None:
 # --- settings of the coordinator ------------------------------------------------------------------------------------
 
 
-def test_a_typo_in_a_settings_file_is_exit_2_with_the_nearest_setting(cli: Cli, tmp_path: Path) -> None:
+def test_a_typo_in_a_settings_file_exits_with_2_with_the_nearest_setting(cli: Cli, tmp_path: Path) -> None:
     cli("keys", "init", tmp_path / "k", "--coordinators", "c1=127.0.0.1:7500:7400")
     path = tmp_path / "k" / "c1.toml"
     path.write_text(path.read_text().replace("data_dir", "datadir"))

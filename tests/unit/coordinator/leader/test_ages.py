@@ -45,7 +45,7 @@ def test_timers_age_by_the_time_that_passes_and_not_by_a_leaders_wall_clock(hour
     assert passed - 3 < order.elapsed_ns / SECOND < passed + 1
 
 
-def test_where_nobody_has_seen_the_epoch_begin_wall_clocks_are_what_is_left():
+def test_wall_clocks_are_the_fallback_if_no_leader_saw_the_epoch_start():
     world = with_epoch()
     leader = world.leader
     world.kill(leader)

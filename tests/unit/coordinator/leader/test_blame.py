@@ -62,7 +62,7 @@ def test_open_channels_are_named_when_everybody_has_recorded():
         ("report", "to report"),
     ],
 )
-def test_phase_is_the_one_that_was_told_last(phase, words):
+def test_the_phase_is_the_last_one_reported(phase, words):
     verdict = judge({"b": (phase, ())}, reported=("a", "c", "d"))
     assert verdict.phase == phase
     assert words in verdict.cause
@@ -77,7 +77,7 @@ def test_progress_never_goes_backwards_and_unknown_phases_are_ignored():
     assert notes.progress["a"].phase == "upload"
 
 
-def test_a_phase_that_is_told_again_has_been_waited_in_since_it_was_told_first():
+def test_a_repeated_phase_keeps_its_first_timestamp():
     notes = begin_notes(record("a"), Instant(0))
     notes.told("a", "channels", ("b", "c"), Instant(1))
     notes.told("a", "channels", ("c",), Instant(2))

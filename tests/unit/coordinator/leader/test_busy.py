@@ -26,7 +26,7 @@ def state(world, name):
     return world.ledger.state.participants[name].state
 
 
-def test_it_is_lost_one_lease_after_the_watchdog_has_stopped_and_stays_lost(world):
+def test_a_busy_participant_is_lost_one_lease_after_its_watchdog_stops(world):
     world.participants["b"].silent = True
     busy(world, "b", 60)
     assert state(world, "b") == "member"
@@ -35,7 +35,7 @@ def test_it_is_lost_one_lease_after_the_watchdog_has_stopped_and_stays_lost(worl
     assert state(world, "b") == "lost"
 
 
-def test_its_connection_may_close_meanwhile(world):
+def test_a_busy_participant_may_lose_its_connection(world):
     world.participants["b"].disconnect("a proxy found it idle")
     busy(world, "b", 60)
     world.participants["b"].connect()

@@ -69,7 +69,7 @@ def test_one_without_agents_that_comes_and_goes_stops_no_epochs(seed):
 
 
 @pytest.mark.parametrize("last_epoch", [True, False], ids=["committed", "dismissed-before"])
-def test_only_one_whose_last_epoch_has_committed_hears_that_it_has_left_in_order(last_epoch):
+def test_only_one_whose_last_epoch_has_committed_hears_that_it_has_left_gracefully(last_epoch):
     world = with_epoch("a", identity="5" * IDENTITY_CHARS)
     guest = world.add("guest", reports=last_epoch)
     guest.agents = ()
@@ -98,7 +98,7 @@ def test_an_operator_gets_an_epoch_beside_one_that_never_accepts_a_topology():
     assert world.ledger.state.committed > 1
 
 
-def test_rollback_goes_on_without_one_that_has_no_agents():
+def test_rollback_continues_without_one_that_has_no_agents():
     world = with_epoch("a", "b")
     visit(world, restores=False)
     world.run(1)
@@ -214,12 +214,12 @@ def stays_its_own():
     [
         (ParticipantRecord, "agentless", False, comes_and_goes),
         (Members, "epoch_first", lambda *_: None, comes_and_goes),
-        (Rollbacks, "go_on_without", lambda *_: True, test_rollback_goes_on_without_one_that_has_no_agents),
+        (Rollbacks, "go_on_without", lambda *_: True, test_rollback_continues_without_one_that_has_no_agents),
         (Participants, "of_lost_members", lambda *_, but: set(), stays_its_own),
         (series, "epoch_due", lambda _, last_started, by_policy: by_policy, test_each_crash_of_a_series_undoes_less),
     ],
 )
-def test_a_planted_bug_is_caught(monkeypatch, owner, name, bug, oracle):
+def test_a_mutant_is_caught(monkeypatch, owner, name, bug, oracle):
     monkeypatch.setattr(owner, name, bug)
     with pytest.raises(AssertionError):
         oracle()

@@ -21,7 +21,7 @@ def begun(**how) -> World:
 
 
 @pytest.mark.parametrize("fate", ["", "refuse", "lose", "silent", "twice"])
-def test_whoever_registers_is_told_the_identity(fate):
+def test_registration_returns_the_cluster_identity(fate):
     world = begun()
     if fate:
         world.fates["identify"] = fate
@@ -33,7 +33,7 @@ def test_whoever_registers_is_told_the_identity(fate):
 
 
 @pytest.mark.parametrize("fate", ["refuse", "lose"])
-def test_whoever_registers_is_told_the_first_policy(fate):
+def test_registration_returns_the_initial_policy(fate):
     policy = msgspec.structs.replace(RECOVERING, keep_history_ns=10**12)
     world = World(policy=policy, identity=IDENTITY)
     world.fates["configure"] = fate
@@ -43,7 +43,7 @@ def test_whoever_registers_is_told_the_first_policy(fate):
     assert [each.history for each in a.received if isinstance(each, Registered)] == [True]
 
 
-def test_the_next_leader_sees_to_it_if_the_first_one_dies():
+def test_the_next_leader_assigns_the_identity_if_the_first_dies():
     world = begun()
     world.fates["identify"] = "lose"
     a = world.add("a")
@@ -54,7 +54,7 @@ def test_the_next_leader_sees_to_it_if_the_first_one_dies():
     assert a.identity == IDENTITY
 
 
-def test_a_cluster_that_is_older_than_identities_goes_on_without_one():
+def test_a_cluster_that_is_older_than_identities_continues_without_one():
     world = World(policy=RECOVERING)
     world.elect(world.coordinators[0])
     world.add("a")

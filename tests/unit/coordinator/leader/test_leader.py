@@ -54,7 +54,7 @@ from tests.coordinator_world import EVERY_SECOND, MANUAL, MS, SECOND, cluster, r
 # --- epochs that fail -----------------------------------------------------------------------------------------------
 
 
-def test_silent_participant_aborts_its_epoch_at_the_deadline_and_is_named():
+def test_silent_participant_aborts_its_epoch_at_the_deadline_and_is_reported():
     """D1: eight members, one never reports; the next epoch completes; numbers are not used again."""
     names = [f"p{i}" for i in range(8)]
     world = cluster(*names)
@@ -285,7 +285,7 @@ def test_two_triggers_in_one_millisecond_make_one_epoch_and_one_refusal():
     assert world.ledger.state.epoch == 1
 
 
-def test_deadline_of_an_epoch_goes_on_under_the_next_leader():
+def test_deadline_of_an_epoch_continues_under_the_next_leader():
     """A new leader subtracts the time that had passed at the last report. The ledger knows of no more."""
     world = cluster("a", "b", "c", policy=replace_struct(MANUAL, deadline_ns=10 * SECOND))
     a, c = world.participants["a"], world.participants["c"]
@@ -303,7 +303,7 @@ def test_deadline_of_an_epoch_goes_on_under_the_next_leader():
     assert world.epoch(1).took_ns > 9 * SECOND
 
 
-def test_sleep_of_the_leader_itself_costs_no_participant_its_lease():
+def test_a_leader_pause_expires_no_participants_lease():
     world = cluster("a", "b")
     leader = world.leader
     leader.asleep = []
@@ -334,7 +334,7 @@ def test_new_leader_gives_participants_time_to_find_it_before_it_fences_them():
     assert {p.id: p.state for p in world.ledger.participants.all()} == {"a": "member", "b": "lost"}
 
 
-def test_sleep_of_the_leader_itself_costs_no_newcomer_its_membership():
+def test_a_leader_pause_costs_no_newcomer_its_membership():
     """Its answer has arrived, but the timer fires first when the leader's process continues."""
     world = cluster("a", "b")
     world.add("c")
@@ -353,7 +353,7 @@ def test_sleep_of_the_leader_itself_costs_no_newcomer_its_membership():
 # --- joining, leaving, coming back ----------------------------------------------------------------------------------
 
 
-def test_comings_and_goings_while_an_epoch_is_open():
+def test_participants_join_and_leave_during_an_epoch():
     """D14: one leaves in order, one joins, one is removed and comes back under its name."""
     world = cluster("a", "b", "c", "d", policy=replace_struct(MANUAL, deadline_ns=60 * SECOND))
     a, b = world.participants["a"], world.participants["b"]
@@ -466,7 +466,7 @@ def test_agent_that_another_live_participant_hosts_is_refused():
         ({"targets": tuple(f"{'y' * 50}-{i}" for i in range(1000))}, "too-many"),
     ],
 )
-def test_registration_that_is_not_in_order_is_refused_with_a_code(changes, code):
+def test_an_invalid_registration_is_refused_with_a_code(changes, code):
     world = cluster("a")
     leader = world.leader
     now = Instant(world.now)
@@ -496,7 +496,7 @@ def test_joins_that_wait_hold_back_the_next_epoch_and_are_not_starved():
     assert "c" in world.epoch(world.ledger.state.committed).members
 
 
-def test_newcomer_that_never_accepts_the_topology_is_lost_and_holds_up_nobody_for_long():
+def test_newcomer_that_never_accepts_the_topology_is_lost_and_blocks_nobody_for_long():
     world = cluster("a", "b", policy=EVERY_SECOND)
     world.run(2.5)
     world.add("c", accepts=False)
@@ -555,7 +555,7 @@ def test_participant_with_thousands_of_agents_registers_in_parts_that_each_fit()
     world.run(until=lambda: world.state_of(1) == "committed")
 
 
-def test_leader_that_dies_between_two_parts_leaves_an_announcement_that_the_next_one_begins_anew():
+def test_leader_that_dies_between_two_parts_leaves_an_announcement_that_the_next_one_restarts():
     world = cluster("a")
     agents = tuple(f"worker/{'y' * 50}-{i:04}" for i in range(3000))
     world.add("b", agents=agents)
@@ -577,7 +577,7 @@ def test_start_before_anybody_is_a_member_is_refused():
 # --- requests -------------------------------------------------------------------------------------------------------
 
 
-def test_whoever_does_not_lead_refuses_requests_and_points_to_the_leader():
+def test_a_follower_refuses_requests_and_points_to_the_leader():
     ledger = Ledger("shop")
     machine = Leader(ledger, coordinator="c1", client="c1.1")
     now = Instant(5)
@@ -719,7 +719,7 @@ def test_failures_beyond_the_tolerable_number_slow_the_policy_down_until_one_com
 # --- what should go well --------------------------------------------------------------------------------------------
 
 
-def test_order_leaves_only_after_the_start_entry_is_applied():
+def test_the_start_command_is_sent_only_after_its_entry_is_applied():
     world = cluster("a", "b")
     world.fates["start"] = "lose"
     world.trigger()
@@ -794,7 +794,7 @@ def test_overlapping_epochs_are_sealed_and_committed_in_order():
     assert [world.epoch(n).previous for n in (1, 2, 3)] == ["", world.epoch(1).manifest, world.epoch(2).manifest]
 
 
-def test_earlier_epoch_that_aborts_lets_the_later_one_go_on():
+def test_earlier_epoch_that_aborts_lets_the_later_one_continue():
     """I32."""
     world = cluster("a", "b", policy=replace_struct(MANUAL, max_concurrent=2))
     b = world.participants["b"]
@@ -834,7 +834,7 @@ def test_old_connection_of_a_session_is_closed_when_a_new_one_registers():
     assert world.leader.machine.live(Instant(world.now)).connected(a.session)
 
 
-def test_live_view_says_who_was_heard_when_and_who_is_how_far():
+def test_the_live_view_shows_last_contact_and_progress():
     world = cluster("a", "b")
     b = world.participants["b"]
     b.reports = False
@@ -864,7 +864,7 @@ def test_stale_acceptance_does_not_count():
     assert world.ready()
 
 
-def test_start_orders_name_the_seal_only_after_all_reports():
+def test_start_commands_name_the_seal_only_after_all_reports():
     world = cluster("a", "b")
     world.trigger()
     world.run(1)
@@ -900,7 +900,7 @@ def test_manifest_that_differs_from_the_sealed_one_is_never_written():
     world.run(until=lambda: world.state_of(1) == "committed")
 
 
-def test_object_of_a_sealed_epoch_that_rots_is_trouble_and_not_an_abort():
+def test_object_of_a_sealed_epoch_that_is_corrupted_is_trouble_and_not_an_abort():
     world = sealed_world()
     world.kill(world.coordinators[0])
     world.elect(world.coordinators[1])
@@ -989,7 +989,7 @@ def test_second_request_of_one_kind_waits_for_the_first_to_be_settled():
     assert world.answers[one]["ok"]
 
 
-def test_leader_deposed_without_being_told_answers_who_waits():
+def test_a_silently_deposed_leader_answers_pending_requests():
     world = cluster("a", "b")
     old, new = world.coordinators[:2]
     world.term += 1

@@ -132,7 +132,7 @@ def test_participant_without_an_address_is_not_asked():
     assert world.participants["b"].probes == []
 
 
-def test_nobody_is_asked_where_nothing_would_follow():
+def test_no_probe_is_sent_if_its_result_would_change_nothing():
     world = listening("a", "b", policy=MANUAL)
     world.kill_participant("b")
     assert seconds_until_lost(world, "b") > SUSPECT_NS / SECOND
@@ -152,7 +152,7 @@ def test_refusal_that_is_wrong_costs_a_rollback_and_nothing_else():
     assert world.ledger.state.rollback.state == "done"
 
 
-def test_refusal_that_comes_late_does_not_harm_who_is_back():
+def test_a_late_refusal_does_not_harm_a_reconnected_participant():
     world = listening("a", "b")
     b = world.participants["b"]
     world.leader.feed(Probed(session=b.session, address="ws://b:7000", found="refuses"))
@@ -165,7 +165,7 @@ def test_refusal_that_comes_late_does_not_harm_who_is_back():
     assert world.ledger.state.participants["b"].state == "member"
 
 
-def test_participant_that_goes_on_from_its_log_is_waited_for_by_nobody_else():
+def test_participant_that_continues_from_its_log_is_waited_for_by_nobody_else():
     """Nobody else can be about to join the same topology, so it does not wait for further changes."""
     world = listening("a", "b", policy=replace_struct(RECOVERING, durability="turn"), durability="turn")
     session = world.participants["b"].session

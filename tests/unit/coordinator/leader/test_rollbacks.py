@@ -80,7 +80,7 @@ def test_without_an_epoch_everybody_goes_back_to_the_start():
     assert world.participants["b"].restore_orders[0].epoch == 0
 
 
-def test_others_go_on_until_the_lost_one_is_back():
+def test_others_continue_until_the_lost_one_is_back():
     world = with_epoch("a", "b")
     world.kill_participant("b")
     world.run(4)
@@ -92,7 +92,7 @@ def test_others_go_on_until_the_lost_one_is_back():
     world.run(until=recovered(world, 2))
 
 
-def test_agents_of_one_that_stays_away_go_to_those_that_can_take_them():
+def test_agents_of_one_that_stays_down_go_to_those_that_can_take_them():
     world = World(policy=RECOVERING)
     world.elect(world.coordinators[0])
     world.add("a", "b", kinds=("worker",))
@@ -109,7 +109,7 @@ def test_agents_of_one_that_stays_away_go_to_those_that_can_take_them():
     assert world.participants["c"].placed == ()
 
 
-def test_nobody_that_can_take_them_holds_up_the_rollback_by_name():
+def test_agents_without_an_eligible_host_block_the_rollback_and_are_listed():
     world = with_epoch("a", "b")
     world.kill_participant("b")
     world.run(10)
@@ -213,7 +213,7 @@ def test_leader_that_dies_during_a_restore(when):
     assert world.replicas_agree()
 
 
-def test_repeated_order_after_a_change_of_leader_is_acknowledged_again():
+def test_repeated_command_after_a_change_of_leader_is_acknowledged_again():
     world = with_epoch("a", "b")
     lost = []
     a = world.participants["a"]
@@ -243,7 +243,7 @@ def test_fence_that_fails_is_raised_again_and_no_order_leaves_before():
 
 
 @pytest.mark.parametrize("kind", ["fence", "restored", "rollback-failed"])
-def test_entry_of_an_older_incarnation_that_is_on_its_way_holds_up_nothing(kind):
+def test_entry_of_an_older_incarnation_that_is_on_its_way_blocks_nothing(kind):
     """It occupies the slot that the same command needs for the newer incarnation."""
     world = with_epoch("a", "b", "c")
     held = []
@@ -273,7 +273,7 @@ def test_entry_of_an_older_incarnation_that_is_on_its_way_holds_up_nothing(kind)
     assert world.ledger.state.incarnation == (4 if failure else 3)
 
 
-def test_participant_that_hangs_in_a_restore_is_not_waited_for_for_ever():
+def test_waiting_for_a_participant_that_hangs_in_a_restore_is_bounded():
     world = with_epoch("a", "b")
     world.participants["a"].restores = False
     world.kill_participant("b")
@@ -390,7 +390,7 @@ def test_newest_manifest_that_cannot_be_read_now_is_waited_for_and_no_older_one_
     assert "in place of" not in world.ledger.state.rollback.cause
 
 
-def test_part_that_a_participant_cannot_read_now_is_tried_again_from_the_same_epoch():
+def test_part_that_a_participant_cannot_read_now_is_retried_from_the_same_epoch():
     world = with_epoch("a", "b")
     commit(world, 2)
     world.kill_participant("b")
@@ -562,7 +562,7 @@ def test_operator_is_refused_what_cannot_be_restored(epoch, code):
     assert world.answers[request]["code"] == code
 
 
-def test_participant_that_was_in_the_incarnation_before_makes_the_next_one():
+def test_participant_that_was_in_the_previous_incarnation_makes_the_next_one():
     world = with_epoch("a", "b")
     world.kill_participant("b")
     world.revive("b", restore_fails=("entered", "its disk says so"))
@@ -648,7 +648,7 @@ def test_epoch_follows_a_leave_so_that_a_rollback_does_not_need_who_has_left():
     assert world.ledger.state.rollback.epoch == 2
 
 
-def test_everybody_hears_what_the_incarnation_comes_from_also_who_was_away_when_it_began():
+def test_all_participants_learn_the_incarnations_ancestry_even_if_absent_at_its_start():
     world = with_epoch("a", "b")
     world.add("c")
     world.run(until=lambda: world.participants["c"].runs == 1)
@@ -706,7 +706,7 @@ def test_agent_comes_back_under_another_name_and_keeps_it_over_crashes():
         ((("worker/a", "worker/z"),), "it would start with fresh state"),
     ],
 )
-def test_map_that_makes_no_sense_is_refused_by_name_and_nothing_happens(renames, word):
+def test_map_that_is_invalid_is_refused_by_name_and_nothing_happens(renames, word):
     world = with_epoch("a", "b")
     request = world.restore(1, renames=renames)
     world.run(1)
@@ -725,7 +725,7 @@ def test_map_to_a_name_that_nobody_hosts_is_refused_by_name():
     assert "worker/z" in world.answers[request]["sentence"]
 
 
-def test_agents_that_nobody_takes_are_given_up_only_when_that_is_said():
+def test_unclaimed_agents_are_dropped_only_on_request():
     world = with_epoch("a", "b")
     world.kill_participant("b")
     world.run(2)
@@ -748,7 +748,7 @@ def test_agents_that_nobody_takes_are_given_up_only_when_that_is_said():
     assert world.ledger.state.rollback.dropped == ()
 
 
-def test_the_same_command_while_it_is_under_way_is_the_same_rollback():
+def test_the_same_command_while_it_is_in_progress_is_the_same_rollback():
     world = with_epoch("a", "b")
     world.participants["b"].restores_slowly = True
     first = world.restore(1)
@@ -831,7 +831,7 @@ def test_names_of_a_swap_are_swapped_once_however_far_the_next_rollback_goes(dam
     assert (world.ledger.state.rollback.epoch, world.ledger.state.rollback.renames) == expected
 
 
-def test_a_map_at_the_start_that_is_asked_for_again_is_the_rollback_that_is_under_way():
+def test_a_map_at_the_start_that_is_asked_for_again_is_the_rollback_that_is_in_progress():
     world = renamed_at_the_start("worker/y")
     world.kill_participant("b")
     world.revive("b", agents=("worker/z",))
@@ -924,7 +924,7 @@ def test_agent_that_was_given_up_and_is_hosted_again_is_not_given_up_once_more()
     assert (record.automatic, record.epoch, record.dropped) == (True, 1, ())
 
 
-def test_only_a_rollback_to_the_epoch_that_an_operator_named_may_pass_over_a_newer_one():
+def test_only_a_rollback_to_the_epoch_that_an_operator_named_may_skip_a_newer_one():
     """Any other rollback is refused if a newer epoch was committed after it was prepared."""
     world = with_epoch("a", "b")
     proposed = []
@@ -944,7 +944,7 @@ def test_only_a_rollback_to_the_epoch_that_an_operator_named_may_pass_over_a_new
     assert [(each["epoch"], each.get("newest")) for each in rollbacks] == [(1, 1), (1, None), (1, 1)]
 
 
-def test_who_may_have_a_log_of_turns_is_waited_for_as_long_as_the_policy_says():
+def test_a_participant_that_may_have_a_turn_log_is_waited_for_as_long_as_the_policy_says():
     """The epoch does not hold its agents, so only this rule stops the rollback, which would lose all its work."""
     policy = replace_struct(RECOVERING, durability="turn", takeover_after_ns=5 * SECOND)
     world = World(policy=policy)
@@ -982,7 +982,7 @@ def lose(world, *names):
     world.run(until=lambda: all(world.ledger.state.participants[name].state == "lost" for name in names))
 
 
-def test_who_may_have_a_log_of_turns_is_waited_for_for_ever_where_nobody_takes_its_agents_over():
+def test_a_participant_that_may_have_a_turn_log_is_waited_for_forever_where_nobody_takes_its_agents_over():
     world = with_newcomers("b")
     lose(world, "b")
     world.run(100)
@@ -990,7 +990,7 @@ def test_who_may_have_a_log_of_turns_is_waited_for_for_ever_where_nobody_takes_i
     assert world.leader.machine.live(world.now).recovery()[0] == "waiting"
 
 
-def test_who_comes_back_without_its_log_of_turns_is_waited_for_no_longer():
+def test_a_participant_that_comes_back_without_its_turn_log_is_waited_for_no_longer():
     world = with_newcomers("b")
     lose(world, "b")
     world.run(3)
@@ -999,7 +999,7 @@ def test_who_comes_back_without_its_log_of_turns_is_waited_for_no_longer():
     world.run(until=recovered(world, 2), limit=10)
 
 
-def test_who_comes_back_with_its_log_of_turns_takes_nobody_back():
+def test_a_participant_that_comes_back_with_its_turn_log_takes_nobody_back():
     world = with_newcomers("b")
     session = world.participants["b"].session
     lose(world, "b")
@@ -1010,7 +1010,7 @@ def test_who_comes_back_with_its_log_of_turns_takes_nobody_back():
     assert world.ledger.state.incarnation == 1
 
 
-def test_whose_log_of_turns_is_not_what_it_had_promised_is_waited_for_no_longer():
+def test_a_participant_with_an_inconsistent_turn_log_is_no_longer_awaited():
     world = with_newcomers("b")
     session = world.participants["b"].session
     lose(world, "b")
@@ -1023,21 +1023,21 @@ def test_whose_log_of_turns_is_not_what_it_had_promised_is_waited_for_no_longer(
     assert world.ledger.state.participants["b"].damaged
 
 
-def test_an_operator_who_asks_for_a_rollback_waits_for_no_log_of_turns():
+def test_an_operator_who_asks_for_a_rollback_waits_for_no_turn_log():
     world = with_newcomers("b")
     lose(world, "b")
     world.restore(1)
     world.run(until=recovered(world, 2), limit=10)
 
 
-def test_nobody_waits_for_a_log_of_turns_that_nobody_has():
+def test_recovery_does_not_wait_if_there_are_no_turn_logs():
     """With `durability="epoch"`, a lost participant that no epoch holds does not hold up a rollback."""
     world = with_newcomers("b", durability="epoch")
     lose(world, "b")
     world.run(until=recovered(world, 2), limit=10)
 
 
-def test_everybody_who_may_have_a_log_of_turns_is_waited_for_as_long():
+def test_all_participants_with_turn_logs_get_the_same_wait():
     """The time of each begins when it is lost."""
     world = with_newcomers("b", "c", takeover_s=5)
     lose(world, "b")
@@ -1048,7 +1048,7 @@ def test_everybody_who_may_have_a_log_of_turns_is_waited_for_as_long():
     world.run(until=recovered(world, 2), limit=10)
 
 
-def test_each_is_told_whether_an_earlier_life_of_it_was_lost():
+def test_each_is_told_whether_an_earlier_process_of_it_was_lost():
     """That includes one that becomes a member for the first time by a rollback."""
     world = with_epoch("a", "b")
     world.kill_participant("b")
@@ -1061,7 +1061,7 @@ def test_each_is_told_whether_an_earlier_life_of_it_was_lost():
     assert set(told["c"]) <= {False}
 
 
-def test_a_map_without_an_epoch_is_not_taken_for_the_rollback_that_is_under_way():
+def test_a_map_without_an_epoch_is_not_taken_for_the_rollback_that_is_in_progress():
     world = with_epoch("a", "b")
     world.participants["b"].restores_slowly = True
     first = world.restore(1)
@@ -1154,7 +1154,7 @@ def first_number(world, agent):
 
 @pytest.mark.parametrize("epoch", [1, 2], ids=["before it was given away", "behind that"])
 @pytest.mark.parametrize("takeover_s", [0, 5])
-def test_host_that_comes_back_has_at_once_what_it_had_been_given(epoch, takeover_s):
+def test_a_returning_host_immediately_gets_its_adopted_agents(epoch, takeover_s):
     """The host gets it back although its program does not declare it, so the rollback waits for nobody."""
     world = given_away(replace_struct(RECOVERING, takeover_after_ns=takeover_s * SECOND))
     if epoch == 2:
@@ -1168,7 +1168,7 @@ def test_host_that_comes_back_has_at_once_what_it_had_been_given(epoch, takeover
     assert hosts(world) == {"worker/a": "b", "worker/b": "b", "worker/c": "c"}
 
 
-def test_who_is_waited_for_is_the_host_of_now_and_not_the_one_that_the_epoch_has():
+def test_recovery_waits_for_the_current_host_not_the_one_in_the_epoch():
     world = given_away(replace_struct(RECOVERING, takeover_after_ns=0))
     lose(world, "b")
     world.run(2)
@@ -1186,7 +1186,7 @@ def test_agent_whose_host_comes_back_with_code_that_does_not_take_it_is_waited_f
     assert hosts(world) == {"worker/a": "a", "worker/b": "b", "worker/c": "c"}
 
 
-def test_program_that_calls_its_agents_otherwise_is_not_given_them_under_the_old_names():
+def test_a_program_that_renames_its_agents_does_not_get_the_old_names():
     """The host could take their kind.
 
     But an operator has to map the old names, which is not possible once they have a host.
@@ -1223,7 +1223,7 @@ def test_host_that_comes_back_after_a_rollback_without_it_has_nothing_of_what_it
     assert hosts(world) == {"worker/new": "d", "worker/b": "d", "worker/c": "c", "other/a": "a", "other/b": "b"}
 
 
-def test_agent_that_was_given_away_goes_home_where_its_host_stays_away():
+def test_agent_that_was_given_away_goes_home_where_its_host_stays_down():
     """A participant that declares the agent takes it before any that only takes its kind."""
     world = given_away()
     world.add("d", agents=("worker/z",), kinds=("worker",))
@@ -1250,7 +1250,7 @@ def late_and_given_away():
     return world
 
 
-def test_agent_that_no_epoch_holds_begins_at_home_where_the_host_that_it_was_given_to_stays_away():
+def test_unsaved_agent_begins_at_home_where_the_host_that_it_was_given_to_stays_down():
     """A rollback does not wait for an agent that its epoch does not hold, so the first host takes it."""
     world = late_and_given_away()
     world.add("e", agents=("other/e",), kinds=("worker",))
@@ -1265,7 +1265,7 @@ def test_agent_that_no_epoch_holds_begins_at_home_where_the_host_that_it_was_giv
     assert hosts(world)["worker/d"] == "d"
 
 
-def test_agent_that_no_epoch_holds_begins_as_it_began_where_it_is_undone():
+def test_unsaved_agent_begins_as_it_began_where_it_is_undone():
     """It repeats its work with the same ids, even if its first host has left and come back with another number."""
     world = late_and_given_away()
     world.add("e", agents=("other/e",), kinds=("worker",))
@@ -1283,7 +1283,7 @@ def test_agent_that_no_epoch_holds_begins_as_it_began_where_it_is_undone():
     assert first_number(world, "worker/d") != world.ledger.state.participants["d"].fresh
 
 
-def test_agent_that_no_epoch_holds_stays_with_the_host_that_it_was_given_to_if_that_comes_back():
+def test_unsaved_agent_stays_with_the_host_that_it_was_given_to_if_that_comes_back():
     world = late_and_given_away()
     lose(world, "b")
     world.revive("b")
@@ -1291,7 +1291,7 @@ def test_agent_that_no_epoch_holds_stays_with_the_host_that_it_was_given_to_if_t
     assert hosts(world)["worker/d"] == "b"
 
 
-def test_agent_that_no_epoch_holds_goes_to_who_takes_its_kind_where_nobody_is_there_who_declares_it():
+def test_an_undeclared_unsaved_agent_goes_to_a_host_that_takes_its_kind():
     world = late_and_given_away()
     world.add("e", agents=("other/e",), kinds=("worker",))
     world.run(until=lambda: "other/e" in hosts(world))
@@ -1304,7 +1304,7 @@ def test_agent_that_no_epoch_holds_goes_to_who_takes_its_kind_where_nobody_is_th
     assert hosts(world)["worker/d"] == "e"
 
 
-def test_agent_that_no_epoch_holds_goes_nowhere_where_nobody_takes_it_and_holds_up_nobody():
+def test_an_unsaved_agent_without_a_host_blocks_nothing():
     world = late_and_given_away()
     lose(world, "b", "d")
     world.participants["b"].kinds = ()
@@ -1316,7 +1316,7 @@ def test_agent_that_no_epoch_holds_goes_nowhere_where_nobody_takes_it_and_holds_
     assert hosts(world)["worker/d"] == "d"
 
 
-def test_agent_that_no_epoch_holds_is_not_begun_for_who_is_back_without_it():
+def test_unsaved_agent_is_not_begun_for_who_is_back_without_it():
     """Its host does not take its kind any more, and no live participant declares it."""
     world = late_and_given_away()
     world.add("e", agents=("other/e",), kinds=("worker",))
@@ -1328,7 +1328,7 @@ def test_agent_that_no_epoch_holds_is_not_begun_for_who_is_back_without_it():
     assert "worker/d" not in hosts(world)
 
 
-def test_agent_that_no_epoch_holds_waits_for_the_host_that_declares_it():
+def test_unsaved_agent_waits_for_the_host_that_declares_it():
     world = late_and_given_away()
     world.add("e", agents=("other/e",), kinds=("worker",))
     world.add("f")
@@ -1341,7 +1341,7 @@ def test_agent_that_no_epoch_holds_waits_for_the_host_that_declares_it():
     assert hosts(world)["worker/f"] == "f"
 
 
-def test_agent_that_the_epoch_holds_under_another_name_is_none_that_it_does_not_hold():
+def test_a_renamed_agent_counts_as_saved_in_the_epoch():
     """A request that names an epoch cancels all renames since: no second agent begins under the new name."""
     world = World(policy=RECOVERING)
     world.elect(world.coordinators[0])
@@ -1364,7 +1364,7 @@ def test_agent_that_the_epoch_holds_under_another_name_is_none_that_it_does_not_
     assert hosts(world) == {"worker/a": "e", "worker/b": "e", "worker/e": "e"}
 
 
-def test_a_recovery_that_waits_for_a_renamed_kind_names_the_way_out():
+def test_a_recovery_that_waits_for_a_renamed_kind_names_the_remedy():
     world = with_epoch("a")
     lose(world, "a")
     world.run(1)

@@ -82,7 +82,7 @@ def test_a_new_leader_has_the_verdicts_and_asks_again_what_was_open(world):
     assert (spans(world), clearance(world)) == ([("held", 1, 2)], 2)
 
 
-def test_what_is_not_known_is_asked_again_without_a_new_epoch(world):
+def test_an_unknown_verdict_is_retried_without_a_new_epoch(world):
     commit(world)
     answer(world, "unknown", "the store is away")
     world.run(until=lambda: asked(world.judge) == [1, 1])
@@ -91,7 +91,7 @@ def test_what_is_not_known_is_asked_again_without_a_new_epoch(world):
     assert (asked(world.judge), spans(world), clearance(world)) == ([1, 1], [("held", 1, 1)], 1)
 
 
-def test_a_rule_that_is_far_behind_goes_on_at_the_newest_epoch(world, monkeypatch):
+def test_a_rule_that_is_far_behind_continues_at_the_newest_epoch(world, monkeypatch):
     for module in ("ledger", "leader"):
         monkeypatch.setattr(f"coordinator.{module}.rules.RULE_BACKLOG_MAX", 3)
     commit(world, 6)

@@ -27,14 +27,14 @@ def unpin(world: World, name: str) -> str:
     return world.ask(UnpinRequested(request="", name=name))
 
 
-def test_one_that_does_not_lead_names_nothing():
+def test_a_follower_creates_no_savepoint():
     machine = Leader(Ledger("shop"), coordinator="c1", client="c1.1")
     for event in (PinRequested(request="r", epoch=1, name="x"), UnpinRequested(request="r", name="x")):
         (answer,) = machine.step(event, Instant(5))
         assert answer.result["code"] == "not-leader"
 
 
-def test_two_at_once_for_one_name_are_one_after_the_other_and_for_two_names_are_not():
+def test_concurrent_requests_are_serialized_per_name():
     world = committed()
     first, again, other = pin(world, 1, "x"), pin(world, 1, "x"), pin(world, 1, "y")
     gone = unpin(world, "x")
@@ -61,7 +61,7 @@ def test_whatever_becomes_of_the_proposal_the_name_is_given_once_and_taken_back_
     assert world.replicas_agree()
 
 
-def test_what_the_ledger_refuses_is_the_answer():
+def test_a_ledger_refusal_is_returned_to_the_caller():
     world = committed()
     request = pin(world, 7, "x")
     world.run(0.1)

@@ -53,7 +53,7 @@ def test_the_interval_and_its_reason(cost, mtbf, seconds, why):
     assert why in chosen.why
 
 
-def test_settings_as_people_write_them():
+def test_common_setting_formats_are_accepted():
     assert PolicySettings.from_document({"overhead_percent": "0.5 %"}).overhead_percent == 0.5
     with pytest.raises(ConfigError, match="more than max_interval_ms"):
         PolicySettings.from_document({"min_interval_ms": "10m"})
@@ -85,7 +85,7 @@ def at_rest(policy):
         lambda world: (world.kill(world.coordinators[0]), world.elect(world.coordinators[1])),
     ],
 )
-def test_epochs_go_on_unless_every_member_says_that_nothing_has_changed(policy, news):
+def test_epochs_continue_unless_every_member_says_that_nothing_has_changed(policy, news):
     world = at_rest(policy)
     news(world)
     world.run(6)

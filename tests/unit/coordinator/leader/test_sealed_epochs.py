@@ -56,7 +56,7 @@ def stone(world, epoch=1):
 
 
 @pytest.mark.parametrize("data", [b"{}", None], ids=["damaged", "gone"])
-def test_sealed_epoch_whose_part_is_damaged_or_gone_is_forsaken_and_the_next_one_commits(data):
+def test_sealed_epoch_whose_part_is_damaged_or_gone_is_abandoned_and_the_next_one_commits(data):
     world, _ = orphaned()
     key = spoil(world, data=data)
     next_leader(world)
@@ -82,7 +82,7 @@ def test_sealed_epoch_whose_part_is_damaged_or_gone_is_forsaken_and_the_next_one
     assert manifest.previous == "", "the chain goes on from the newest epoch that has a manifest"
 
 
-def test_put_of_the_leader_before_that_comes_late_is_refused_for_ever():
+def test_put_of_the_previous_leader_that_comes_late_is_refused_forever():
     world, dying = orphaned()
     spoil(world)
     next_leader(world)
@@ -93,7 +93,7 @@ def test_put_of_the_leader_before_that_comes_late_is_refused_for_ever():
 
 
 @pytest.mark.parametrize("at", [1.0, PATIENCE_S - 0.01])
-def test_put_of_the_leader_before_that_comes_first_wins_and_the_epoch_commits(at):
+def test_put_of_the_previous_leader_that_comes_first_wins_and_the_epoch_commits(at):
     world, dying = orphaned()
     spoil(world)
     next_leader(world)
@@ -105,7 +105,7 @@ def test_put_of_the_leader_before_that_comes_first_wins_and_the_epoch_commits(at
     assert world.participants["a"].ends == {1: "committed"}
 
 
-def test_leader_that_finds_the_key_taken_forsakes_although_it_could_make_the_manifest():
+def test_leader_that_finds_the_key_taken_abandons_although_it_could_make_the_manifest():
     """An earlier leader found damage that is repaired now. But the key is taken for good."""
     world, _ = orphaned()
     good = world.store.get(spoil_key := snapshot_key(world.epoch(1).members["a"].snapshot), size_max=1 << 20)
@@ -136,7 +136,7 @@ def test_manifest_of_another_cluster_in_its_place_is_the_end_of_an_epoch_and_not
     world.run(until=lambda: world.state_of(2) == "committed")
 
 
-def test_damaged_manifest_that_cannot_be_made_again_makes_way_for_the_tombstone():
+def test_damaged_manifest_that_cannot_be_made_again_is_replaced_by_the_tombstone():
     world, dying = orphaned()
     world.store.put(manifest_key(1), dying[:-9])
     spoil(world)
@@ -160,7 +160,7 @@ def test_store_that_fails_when_the_key_is_to_be_taken_is_asked_until_it_answers(
     world.run(until=lambda: world.state_of(1) == "aborted", limit=5)
 
 
-def test_store_that_cannot_be_read_is_no_reason_to_forsake():
+def test_store_that_cannot_be_read_is_no_reason_to_abandon():
     world, _ = orphaned()
     world.store_fails = "EIO: input/output error"
     next_leader(world)
@@ -170,7 +170,7 @@ def test_store_that_cannot_be_read_is_no_reason_to_forsake():
     world.run(until=lambda: world.state_of(1) == "committed", limit=5)
 
 
-def test_damage_that_is_mended_in_time_costs_nothing():
+def test_damage_that_is_fixed_in_time_costs_nothing():
     world, _ = orphaned()
     key = snapshot_key(world.epoch(1).members["a"].snapshot)
     good = world.store.get(key, size_max=1 << 20)
@@ -197,7 +197,7 @@ def test_damage_that_was_seen_twice_however_far_apart_is_not_final_yet():
     world.run(until=lambda: world.state_of(1) == "committed", limit=5)
 
 
-def test_leader_that_dies_at_any_step_of_forsaking_leaves_it_to_the_next():
+def test_leader_that_dies_at_any_step_of_abandoning_leaves_it_to_the_next():
     for step in [("proposed", "forsake"), ("forsaken", 1)]:
         world, _ = orphaned()
         spoil(world)
@@ -213,7 +213,7 @@ def test_leader_that_dies_at_any_step_of_forsaking_leaves_it_to_the_next():
         assert world.replicas_agree()
 
 
-def test_lost_member_is_brought_back_after_a_sealed_epoch_was_forsaken():
+def test_lost_member_is_brought_back_after_a_sealed_epoch_was_abandoned():
     """A rollback waits for sealed epochs, and must not wait for ever."""
     world, _ = orphaned(policy=replace_struct(RECOVERING, deadline_ns=2 * SECOND))
     spoil(world)
@@ -230,7 +230,7 @@ def test_lost_member_is_brought_back_after_a_sealed_epoch_was_forsaken():
 # -------------------------------------------------------------------------------------------------
 
 
-def test_operator_ends_at_once_what_cannot_be_finished():
+def test_an_operator_can_immediately_abort_an_epoch_that_cannot_finish():
     world, _ = orphaned()
     spoil(world)
     next_leader(world)
@@ -265,7 +265,7 @@ def test_operator_is_told_when_the_manifest_turns_out_to_be_there():
     assert world.state_of(1) == "committed"
 
 
-def test_word_of_an_operator_does_not_outlive_the_trouble_of_the_store():
+def test_an_operators_abort_request_expires_when_the_store_recovers():
     """The operator is told that it did not work. Once the store works again, the epoch can commit."""
     world, _ = orphaned()
     world.store_fails = "EIO: input/output error"
@@ -278,7 +278,7 @@ def test_word_of_an_operator_does_not_outlive_the_trouble_of_the_store():
     world.run(until=lambda: world.state_of(1) == "committed", limit=5)
 
 
-def test_second_operator_takes_the_place_of_the_first_and_both_are_answered():
+def test_second_operator_replaces_the_first_and_both_are_answered():
     world, _ = orphaned()
     spoil(world)
     next_leader(world)
@@ -300,7 +300,7 @@ def test_operator_who_waits_when_leadership_is_lost_is_answered_as_unknown():
     assert world.answers[request]["code"] == "unknown-outcome"
 
 
-def test_operator_who_asks_while_it_is_being_forsaken_is_answered_too():
+def test_operator_who_asks_while_it_is_being_abandoned_is_answered_too():
     world, _ = orphaned()
     spoil(world)
     next_leader(world)
@@ -315,7 +315,7 @@ def test_operator_who_asks_while_it_is_being_forsaken_is_answered_too():
 # ------------------------------------------------------------------------------------------------------
 
 
-def test_undisturbed_epoch_has_no_step_more_for_it():
+def test_a_healthy_epoch_takes_no_extra_step():
     """The leader makes one put, and three entries besides the batches of reports.
 
     Forsaking costs nothing until it is needed.
@@ -333,7 +333,7 @@ def test_undisturbed_epoch_has_no_step_more_for_it():
 # ----------------------------------------------------------------------------------------------------
 
 
-def test_why_says_what_is_wrong_and_what_helps():
+def test_why_reports_cause_and_remedy():
     world, _ = orphaned()
     spoil(world)
     next_leader(world)
@@ -346,7 +346,7 @@ def test_why_says_what_is_wrong_and_what_helps():
     assert machine.live(now).trouble(2) == ""
 
 
-def test_manifest_of_a_forsaken_epoch_is_missing_and_not_corrupt():
+def test_manifest_of_a_abandoned_epoch_is_missing_and_not_corrupt():
     world, _ = orphaned()
     spoil(world)
     next_leader(world)
@@ -359,7 +359,7 @@ def test_manifest_of_a_forsaken_epoch_is_missing_and_not_corrupt():
 # ----------------------------------------------------------------------------------------------------
 
 
-def test_later_epoch_that_is_sealed_already_commits_behind_one_that_is_forsaken():
+def test_later_epoch_that_is_sealed_already_commits_behind_one_that_is_abandoned():
     world = cluster("a", "b", policy=replace_struct(MANUAL, max_concurrent=2))
 
     def full(operation, key):
@@ -390,7 +390,7 @@ def test_later_epoch_that_is_sealed_already_commits_behind_one_that_is_forsaken(
 # ----------------------------------------------------------------------------------
 
 
-def test_answer_about_another_manifest_forsakes_nothing():
+def test_answer_about_another_manifest_abandons_nothing():
     world, _ = orphaned()
     spoil(world)
     next_leader(world)
@@ -402,7 +402,7 @@ def test_answer_about_another_manifest_forsakes_nothing():
 
 
 @pytest.mark.parametrize("asked_again", [False, True])
-def test_answer_that_comes_after_its_leader_has_begun_anew_counts(asked_again):
+def test_answer_that_comes_after_its_leader_has_restarted_counts(asked_again):
     """The key is taken for good, whichever leadership asked for it and why."""
     world, _ = orphaned()
     spoil(world)
@@ -424,7 +424,7 @@ def test_answer_that_comes_after_its_leader_has_begun_anew_counts(asked_again):
     assert world.epoch(1).abort.phase == "manifest"
 
 
-def test_dump_of_a_ledger_that_forsook_an_epoch_can_be_loaded():
+def test_dump_of_a_ledger_that_abandoned_an_epoch_can_be_loaded():
     world, _ = orphaned()
     spoil(world)
     next_leader(world)

@@ -36,14 +36,14 @@ def fail(world, name, *, final, lost=None, unfit=False):
     world.run(0.2)
 
 
-def test_one_host_with_the_code_is_asked_after_takeover_after_and_nobody_goes_back_meanwhile(world):
+def test_one_host_with_the_code_is_asked_after_takeover_after_and_nothing_rolls_back_meanwhile(world):
     world.run(4)
     assert orders(world) == {}
     world.run(60)
     assert (orders(world), world.ledger.state.incarnation) == ({"b": 1}, 1)
 
 
-def test_a_passing_failure_is_tried_again_and_a_rollback_comes_when_all_have_refused(world):
+def test_a_passing_failure_is_retried_and_a_rollback_comes_when_all_have_refused(world):
     world.run(6)
     fail(world, "b", final=False)
     fail(world, "c", final=True)
@@ -65,7 +65,7 @@ def test_only_the_asked_host_can_refuse_and_only_for_the_lost_session(world):
     assert orders(world) == {"b": 1, "c": 1}
 
 
-def test_the_order_outlasts_a_connection_and_its_host(world):
+def test_the_recovery_command_survives_losing_a_connection_and_its_host(world):
     world.run(6)
     host = world.participants["b"]
     host.hung_up(host.connection)

@@ -17,7 +17,7 @@ def forsake(log, epoch=1, manifest=MANIFEST, **fields):
     return log.do(ForsakeCommand, epoch=epoch, manifest=manifest, **fields)
 
 
-def test_only_a_sealed_epoch_can_be_forsaken():
+def test_only_a_sealed_epoch_can_be_abandoned():
     log = cluster("a")
     assert forsake(log)["code"] == "unknown"
     log.start()
@@ -31,13 +31,13 @@ def test_only_a_sealed_epoch_can_be_forsaken():
     assert forsake(log, 2)["code"] == "ended"
 
 
-def test_epoch_that_is_sealed_with_another_manifest_is_not_forsaken():
+def test_epoch_that_is_sealed_with_another_manifest_is_not_abandoned():
     log = sealed("a")
     assert forsake(log, manifest=OTHER)["code"] == "sealed"
     assert log.ledger.epochs.get(1).state == "sealed"
 
 
-def test_forsaken_epoch_is_aborted_with_its_cause_and_never_commits():
+def test_abandoned_epoch_is_aborted_with_its_cause_and_never_commits():
     log = sealed("a", "b")
     assert forsake(log) == {"ok": True, "epoch": 1}
     record, state = log.ledger.epochs.get(1), log.ledger.state
@@ -78,13 +78,13 @@ def test_later_epochs_that_are_sealed_already_stay_as_they_are():
     assert log.commit(1, names[1])["ok"]
 
 
-def test_operators_word_does_not_count_as_a_failure():
+def test_an_operators_abort_does_not_count_as_a_failure():
     log = sealed("a")
     assert forsake(log, phase="operator")["ok"]
     assert log.ledger.state.failures == 0
 
 
-def test_deposed_leader_forsakes_nothing():
+def test_deposed_leader_abandons_nothing():
     log = sealed("a")
     assert forsake(log, term=log.term - 1)["code"] == "stale-term"
     assert log.ledger.epochs.get(1).state == "sealed"
@@ -105,7 +105,7 @@ def test_build_that_does_not_know_it_stops_before_the_entry_instead_of_drifting(
 
 
 @pytest.mark.parametrize("cause", ["", "x" * 400])
-def test_replica_that_is_loaded_goes_on_the_same(cause):
+def test_replica_that_is_loaded_continues_the_same(cause):
     log = sealed("a")
     forsake(log, cause=cause)
     other = Ledger(log.ledger.state.cluster)

@@ -57,7 +57,7 @@ def test_a_member_that_dies_before_the_commit_is_lost():
     assert [member.id for member in log.ledger.participants.lost_members()] == ["a"]
 
 
-def test_to_declare_suspended_agents_does_not_begin_them_anew():
+def test_to_declare_suspended_agents_does_not_begin_them_again():
     log = back()
     assert log.ledger.participants.host_of("w/a") is None
     assert resume(log)["ok"]

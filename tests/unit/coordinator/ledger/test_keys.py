@@ -61,7 +61,7 @@ def test_the_largest_tokens_can_be_read_and_listed():
         assert Log().do(GrantCommand, 1_000, grant=large) == "ok"
 
 
-def test_a_revocation_outlasts_a_snapshot_a_wrong_clock_and_a_new_token_of_the_name():
+def test_a_revocation_survives_a_snapshot_a_wrong_clock_and_a_new_token_of_the_name():
     log, ahead = Log(), grant(issued=5_000)
     assert log.do(RevokeCommand, 1_000, name="web") == "no-key"
     assert log.do(GrantCommand, 1_000, grant=ahead) == "ok"

@@ -805,7 +805,7 @@ def test_dump_of_a_full_history_takes_less_time_than_an_election_timeout():
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_what_is_known_of_a_waiting_topology_without_comparing_all_is_what_the_comparison_says(seed):
+def test_the_incremental_topology_check_matches_a_full_comparison(seed):
     """Joins, losses, leaves, changed agents and returns in any order, over `load` as well."""
     random = Random(seed)
     log = Log()
@@ -831,7 +831,7 @@ def test_what_is_known_of_a_waiting_topology_without_comparing_all_is_what_the_c
         ), step
 
 
-def test_each_of_many_that_join_costs_the_same_however_many_there_are():
+def test_the_cost_of_a_join_is_independent_of_cluster_size():
     log = Log()
     for number in range(2_000):
         log.register(f"p{number}")
@@ -862,7 +862,7 @@ def found(log, **fields):
     return log.do(FoundCommand, **{**given, **fields})
 
 
-def test_a_fork_begins_from_an_epoch_that_it_did_not_take_and_goes_on_from_its_numbers():
+def test_a_fork_begins_from_an_epoch_that_it_did_not_take_and_continues_from_its_numbers():
     log = Log()
     assert found(log)["outcome"] == "founded"
     state = log.ledger.state
@@ -913,7 +913,7 @@ def test_a_cluster_gets_its_identity_before_anything_happens_and_keeps_it():
     assert copy.lineage.ancestry.identity == IDENTITY
 
 
-def test_a_cluster_that_was_begun_without_an_identity_is_known_by_its_name_for_good():
+def test_a_cluster_that_was_begun_without_an_identity_is_known_by_its_name_permanently():
     log = cluster("p1", "p2")
     refused = log.do(IdentifyCommand, identity=IDENTITY)
     assert refused["code"] == "not-new"

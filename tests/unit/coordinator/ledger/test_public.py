@@ -6,7 +6,7 @@ from coordinator.policy import PolicySettings
 from tests.unit.coordinator.ledger.test_ledger import Log
 
 
-def test_what_the_parts_know_can_be_asked_of_the_ledger_itself():
+def test_the_ledger_exposes_the_queries_of_its_components():
     ledger = coordinator.Ledger("shop")
     log = Log(ledger)
     log.do(LeadCommand, coordinator="c1")

@@ -21,7 +21,7 @@ def recovered(log, seen=NOTHING, *, logs_count=True, at=NOW):
     return log
 
 
-def test_members_go_on_from_their_logs_and_only_a_later_rollback_leaps():
+def test_members_continue_from_their_logs_and_only_a_later_rollback_leaps():
     log = recovered(turned("a", "b"))
     state = log.ledger.state
     assert [each.id for each in log.ledger.participants.lost_members()] == ["a", "b"]

@@ -89,7 +89,7 @@ def test_it_comes_back_again_and_again_also_before_it_has_written_anything():
     )
 
 
-def test_a_shared_log_may_name_any_session_since_the_one_that_the_last_went_on_from():
+def test_a_shared_log_may_name_any_session_since_the_one_that_the_last_continued_from():
     log = turned("a", "b")
     for boot, session in (("boot-2", 1), ("boot-3", 1), ("boot-4", 3)):
         lose(log, "a")
@@ -103,7 +103,7 @@ def test_a_shared_log_may_name_any_session_since_the_one_that_the_last_went_on_f
     [{"session": 2}, {"line": 2}, {"incarnation": 7}],
     ids=["another session", "another line", "another incarnation"],
 )
-def test_log_of_something_else_is_no_reason_to_be_a_member(fields):
+def test_a_foreign_log_grants_no_membership(fields):
     log = turned("a", "b")
     lose(log, "a")
     assert come_back(log, "a", **fields)["ok"]
@@ -111,7 +111,7 @@ def test_log_of_something_else_is_no_reason_to_be_a_member(fields):
     assert [member.id for member in log.ledger.participants.lost_members()] == ["a"]
 
 
-def test_log_that_is_not_what_it_had_promised_is_never_gone_on_from():
+def test_an_inconsistent_log_is_never_resumed():
     log = turned("a", "b")
     lose(log, "a")
     come_back(log, "a")
@@ -128,7 +128,7 @@ def unfit(log, line=1):
     return log.register("a", boot="boot-2", durability="turn", unfit=UnfitLog(found, "it needs state_version 2"))
 
 
-def test_code_that_does_not_fit_the_log_gets_no_session_and_the_log_still_counts():
+def test_incompatible_code_the_log_gets_no_session_and_the_log_still_counts():
     log = turned("a", "b")
     lose(log, "a")
     result = unfit(log)
@@ -178,7 +178,7 @@ def given_back(log, name="b", held=HELD, **fields):
     return log.register(name, boot=f"boot-after-{session}", resumes=told, **settings)
 
 
-def test_member_that_was_given_agents_goes_on_with_them():
+def test_member_that_was_given_agents_continues_with_them():
     log = moved()
     lose(log, "b")
     assert given_back(log)["ok"]
@@ -199,7 +199,7 @@ def test_member_that_was_given_agents_goes_on_with_them():
     assert log.ledger.participants.lost_members() == ()
 
 
-def test_member_that_gave_its_agent_away_goes_on_without_it_also_while_its_host_is_lost():
+def test_member_that_gave_its_agent_away_continues_without_it_also_while_its_host_is_lost():
     log = moved()
     lose(log, "b")
     lose(log, "a")
@@ -229,7 +229,7 @@ def test_member_that_gave_its_agent_away_goes_on_without_it_also_while_its_host_
         "declares none",
     ],
 )
-def test_log_of_other_agents_than_it_has_is_no_reason_to_be_a_member(held, fields):
+def test_a_log_of_other_agents_grants_no_membership(held, fields):
     log = moved()
     lose(log, "b")
     assert given_back(log, held=held, **fields)["ok"]
@@ -252,14 +252,14 @@ def test_member_whose_agent_another_has_or_is_to_have_goes_back_with_all(adopted
     assert "b" in [member.id for member in log.ledger.participants.lost_members()]
 
 
-def test_durability_is_one_for_all_and_is_refused_by_name():
+def test_durability_is_cluster_wide_and_a_mismatch_is_refused():
     log = turned("a")
     refused = log.register("b")
     assert refused["code"] == "durability"
     assert "b was started with durability 'epoch', the cluster's is 'turn'" in refused["sentence"]
 
 
-def test_durability_is_changed_only_while_nobody_is_there():
+def test_durability_changes_only_in_an_empty_cluster():
     log = turned("a")
     assert log.do(ConfigureCommand, policy=PolicySettings(durability="epoch"))["code"] == "durability"
     assert log.do(ConfigureCommand, policy=PolicySettings(durability="turn", interval_ns=5))["ok"]

@@ -107,7 +107,7 @@ def test_incarnations_grow_by_one_and_two_proposals_make_one_rollback():
     assert log.ledger.state.incarnation == 2
 
 
-def test_what_the_leader_placed_must_be_what_is_there():
+def test_the_leaders_placement_must_match_the_ledger():
     log = recovering("a", "b")
     before = log.ledger.state.membership
     lose(log, "a")
@@ -132,7 +132,7 @@ def test_started_epochs_abort_and_sealed_ones_are_committed_first():
     assert log.start(topology=2)["epoch"] == 4
 
 
-def test_reports_of_the_incarnation_before_are_late():
+def test_reports_of_the_previous_incarnation_are_late():
     log = recovering("a", "b")
     log.start()
     roll_back(log)
@@ -199,7 +199,7 @@ def test_fences_that_are_repeated_or_unknown_change_nothing():
     assert fence(log, "sink")["state"] == "restoring"
 
 
-def test_who_was_about_to_leave_is_a_member_again():
+def test_a_participant_that_was_about_to_leave_is_a_member_again():
     log = recovering("a", "b")
     log.do(LeaveCommand, session=2)
     lose(log, "a")
@@ -247,7 +247,7 @@ def test_lost_member_has_again_what_it_had_been_given(kinds, recovery, again):
 
 
 @pytest.mark.parametrize("undone", [False, True])
-def test_an_agent_that_left_in_order_with_its_new_host_is_a_new_one_where_it_begins_again(undone):
+def test_an_agent_that_left_gracefully_with_its_new_host_is_a_new_one_where_it_begins_again(undone):
     """With the same number its messages would get ids that others know already, unless the rollback undoes them all."""
     log = recovering("a", "b", "c")
     lose(log, "a")
@@ -299,7 +299,7 @@ def test_what_a_rollback_undoes_decides_whether_an_agent_that_left_elsewhere_is_
     assert log.ledger.state.participants["a"].fresh == fresh, "the same one from then on"
 
 
-def test_who_connects_anew_is_not_given_back_what_it_gave_away_and_has_left():
+def test_a_participant_that_connects_again_is_not_given_back_what_it_gave_away_and_has_left():
     """It does not run the agent any more, so a message for the agent would get lost."""
     log = left_elsewhere()
     assert log.register("a")["resumed"]
@@ -338,7 +338,7 @@ def number(member, agent):
 
 @pytest.mark.parametrize("over", [{"dropped": ("w/b",)}, {"renames": (("w/b", "w/z"),)}], ids=["given up", "renamed"])
 @pytest.mark.parametrize("who", ["b", "x"])
-def test_an_agent_that_was_given_up_or_renamed_and_begins_anew_is_not_the_one_that_was(who, over):
+def test_an_agent_that_was_given_up_or_renamed_and_restarts_is_not_the_one_that_was(who, over):
     """With the same ids, other agents would take its messages for those of the earlier agent."""
     log = recovering("a", "b", "c")
     lose(log, "b")
@@ -359,7 +359,7 @@ def test_an_agent_that_was_given_up_or_renamed_and_begins_anew_is_not_the_one_th
     assert log.ledger.state.participants[who].fresh_as("w/b") == first
 
 
-def test_names_that_are_only_exchanged_are_nobody_s_second_life():
+def test_swapping_names_does_not_create_new_agents():
     log = recovering("a", "b", "c")
     lose(log, "b")
     assert roll_back(log, renames=(("w/b", "w/c"), ("w/c", "w/b")))["ok"]
@@ -368,7 +368,7 @@ def test_names_that_are_only_exchanged_are_nobody_s_second_life():
 
 
 @pytest.mark.parametrize("taken", [False, True])
-def test_one_of_two_that_have_exchanged_names_begins_anew_as_a_new_one(taken):
+def test_one_of_two_that_have_exchanged_names_restarts_as_a_new_one(taken):
     """The epoch holds only the other agent.
 
     That one had this name first, and its messages and steps have ids from it.
@@ -390,7 +390,7 @@ def test_one_of_two_that_have_exchanged_names_begins_anew_as_a_new_one(taken):
     assert member in log.ledger.state.topology.members, "undone, it is the same one again"
 
 
-def test_an_agent_that_moves_and_begins_anew_does_so_as_it_would_have_where_it_was():
+def test_an_agent_that_moves_and_restarts_does_so_as_it_would_have_where_it_was():
     """It left with its host and came back with another number, and no epoch holds it yet."""
     log = recovering("a", "b")
     log.do(LeaveCommand, session=2)
@@ -407,7 +407,7 @@ def test_an_agent_that_moves_and_begins_anew_does_so_as_it_would_have_where_it_w
     assert (number(members["a"], "w/a"), number(members["a"], "w/b")) == (0, before), "what a had goes on as it was"
 
 
-def test_one_agent_of_a_host_that_begins_anew_leaves_the_others_their_names():
+def test_one_agent_of_a_host_that_restarts_leaves_the_others_their_names():
     """After a rollback to the start the others repeat their work with the same ids, so no effect happens twice."""
     log = recovering("a")
     assert log.register("b", agents=("w/b", "w/c"), boot="boot-1")["ok"]
@@ -457,7 +457,7 @@ def test_move_does_not_change_the_topology_before_the_rollback():
     assert log.ledger.participants.host_of("w/a") == "a"
 
 
-def test_part_that_does_not_fit_stops_recovery_until_another_life_comes():
+def test_part_that_does_not_fit_stops_recovery_until_another_process_comes():
     log = recovering("a", "b")
     roll_back(log)
     fence(log)
@@ -582,7 +582,7 @@ def test_names_and_losses_follow_all_rollbacks_since_an_epoch():
     assert log.ledger.lineage.given_up_since(3) == frozenset()
 
 
-def test_an_incarnation_comes_from_those_of_its_epochs_and_what_lies_between_has_not_happened():
+def test_an_incarnations_ancestry_excludes_undone_incarnations():
     log = recovering("a", "b")
     assert log.ledger.lineage.ancestry == Ancestry(incarnation=1)
     roll_back(log)
@@ -602,7 +602,7 @@ def test_an_incarnation_comes_from_those_of_its_epochs_and_what_lies_between_has
     assert log.ledger.lineage.ancestry == Ancestry(incarnation=6)
 
 
-def test_what_is_not_remembered_of_incarnations_is_said():
+def test_what_is_not_remembered_of_incarnations_is_reported():
     log = recovering("a", "b")
     for _ in range(ROLLBACKS_REMEMBERED_MAX + 2):
         number = log.ledger.state.epoch + 1

@@ -40,7 +40,7 @@ def epochs_that_abort(log, count):
 
 
 @pytest.mark.parametrize("name", [*HOSTILE, "latest", "start", "7", "0", "007", "1_000"])
-def test_name_that_is_none_or_means_something_else_does_not_even_get_into_the_ledger(name):
+def test_an_invalid_or_reserved_name_never_enters_the_ledger(name):
     log = committed()
     text = encode_command(PinCommand(id=("c1.1", 99), term=1, epoch=1, name="x"), at=1)
     before = log.ledger.dump()
@@ -94,7 +94,7 @@ def test_number_of_savepoints_is_bounded_and_those_that_are_there_can_be_said_ag
     assert pin(log, 1, "one-more")["ok"]
 
 
-def test_name_that_nothing_has_cannot_be_taken_back():
+def test_an_unknown_savepoint_cannot_be_unpinned():
     log = committed()
     assert unpin(log, "x")["code"] == "unknown"
     pin(log, 1, "x")
@@ -112,7 +112,7 @@ def test_command_of_a_term_that_does_not_lead_names_nothing():
 # --- what is kept ---------------------------------------------------------------------------------------------------
 
 
-def test_the_same_again_is_fine_and_an_epoch_may_have_several_names():
+def test_pinning_is_idempotent_and_an_epoch_may_have_several_names():
     log = committed()
     assert pin(log, 1, "b")["outcome"] == "pinned"
     at = log.ledger.savepoints.get("b").pinned_at
@@ -124,7 +124,7 @@ def test_the_same_again_is_fine_and_an_epoch_may_have_several_names():
     assert log.ledger.savepoints.names_of(1) == ("a",)
 
 
-def test_what_has_a_name_outlives_the_history_and_goes_when_its_last_name_goes():
+def test_a_pinned_epoch_is_kept_until_its_last_name_is_removed():
     log = committed()
     commit(log, 2, OTHER, MANIFEST)
     pin(log, 1, "x")

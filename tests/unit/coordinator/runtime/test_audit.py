@@ -59,7 +59,7 @@ async def test_an_entry_that_was_changed_or_moved_is_named_and_not_shown():
     assert (read(store).entries, read(store).unverified) == ([], [key, f"{key}0"])
 
 
-async def test_a_store_that_fails_stops_no_order_and_loses_no_entry(monkeypatch, caplog):
+async def test_a_failing_store_blocks_no_command_and_loses_no_entry(monkeypatch, caplog):
     class Failing(MemoryStore):
         fails = True
 
@@ -80,7 +80,7 @@ async def test_a_store_that_fails_stops_no_order_and_loses_no_entry(monkeypatch,
     assert caplog.text.count("the audit waits for the store") == 1
 
 
-async def test_an_object_that_the_store_refuses_for_ever_holds_up_no_other(monkeypatch, caplog):
+async def test_an_object_that_the_store_refuses_forever_blocks_no_other(monkeypatch, caplog):
     monkeypatch.setattr(module, "RETRY_SECONDS", 0.01)
     store, first = MemoryStore("shop"), []
 
@@ -98,7 +98,7 @@ async def test_an_object_that_the_store_refuses_for_ever_holds_up_no_other(monke
     assert "1 objects of the audit are lost" in caplog.text
 
 
-async def test_a_store_that_hangs_stops_no_order_and_what_finds_no_room_is_counted(monkeypatch, caplog):
+async def test_a_hanging_store_blocks_no_command_and_overflow_is_counted(monkeypatch, caplog):
     monkeypatch.setattr(module, "WAIT_SECONDS_MAX", 0.01)
     monkeypatch.setattr(module, "UNWRITTEN_MAX", 2)
     store, over = MemoryStore("shop"), threading.Event()

@@ -37,7 +37,7 @@ def test_a_folder_of_another_is_refused_and_given_back(tmp_path, cluster, name):
     DataDir(tmp_path, cluster="shop", coordinator="c1").close()
 
 
-def test_a_damaged_identity_and_a_file_in_place_of_the_folder_are_named(tmp_path):
+def test_a_damaged_identity_and_a_file_in_place_of_the_folder_are_reported(tmp_path):
     (tmp_path / "identity.json").write_text("{")
     with pytest.raises(ConfigError, match=r"identity.json is damaged"):
         DataDir(tmp_path, cluster="shop", coordinator="c1")

@@ -92,7 +92,7 @@ def brought_back(tmp_path):
     return {path.name: path for path in (tmp_path / "new/local/main/log").iterdir()}
 
 
-def test_a_log_that_begins_anew_while_it_is_copied_is_copied_again(tmp_path, log, monkeypatch):
+def test_a_log_that_restarts_while_it_is_copied_is_copied_again(tmp_path, log, monkeypatch):
     copy = shutil.copyfile
 
     def overtaken(source, target):

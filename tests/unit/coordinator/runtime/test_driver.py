@@ -139,7 +139,7 @@ async def made():
     await fixture.driver.close()
 
 
-async def test_an_event_that_an_effect_brings_forth_waits_for_the_step_to_end(made):
+async def test_an_event_caused_by_an_effect_waits_for_the_step_to_end(made):
     made.machine.answers[TimerFired] = lambda _: [Answer(request="r9", result={})]
     made.driver._answer = lambda request, result: made.driver.feed(LeaderKnown(leader=request))
     made.driver.feed(TimerFired())
@@ -158,7 +158,7 @@ async def test_a_machine_that_raises_ends_the_process_once_and_takes_no_more(mad
     assert len(made.machine.events) == 1
 
 
-async def test_events_without_end_are_a_defect(made, monkeypatch):
+async def test_an_endless_event_chain_is_a_defect(made, monkeypatch):
     monkeypatch.setattr(driver_module, "EVENTS_IN_A_ROW_MAX", 10)
     made.machine.answers[TimerFired] = lambda _: [Answer(request="r", result={})]
     made.driver._answer = lambda *_: made.driver.feed(TimerFired())
@@ -208,7 +208,7 @@ async def test_a_manifest_is_stored_and_again_is_a_success(made):
     await made.machine.wait_event(ManifestStored)
 
 
-async def test_a_manifest_in_whose_place_something_whole_lies_is_refused_for_good(made):
+async def test_a_manifest_in_whose_place_something_whole_lies_is_refused_permanently(made):
     data = sign_manifest(plain_manifest(4, snapshot=digest(b"mine")), KEYS)
     made.store.put(manifest_key(4), sign_manifest(plain_manifest(4), KEYS))
     made.machine.answers[TimerFired] = lambda _: [StoreManifest(epoch=4, manifest=data, digest=digest(data))]
@@ -231,7 +231,7 @@ async def test_a_key_is_taken_and_a_manifest_that_was_there_first_is_stored(made
     assert "ENOSPC" in (await made.machine.wait_event(ManifestFailed)).cause
 
 
-async def test_a_store_that_fails_is_told_with_its_errno():
+async def test_a_store_that_fails_is_reported_with_its_errno():
     class Full(MemoryStore):
         def put(self, key, data):
             raise StoreError("put", key, "no space left on device", errno_name="ENOSPC")
@@ -356,7 +356,7 @@ async def test_objects_that_break_the_checks_abort_their_epoch_and_not_one_leade
     await made.driver.close()
 
 
-async def test_leadership_is_told_once_and_a_new_term_ends_the_one_before(made):
+async def test_leadership_is_reported_once_and_a_new_term_ends_the_one_before(made):
     made.driver.leadership_changed(True, 3)
     made.driver.leadership_changed(True, 3)
     made.driver.leadership_changed(True, 5)
@@ -392,7 +392,7 @@ async def test_a_request_is_answered_or_times_out_or_is_refused_when_too_many_wa
     assert made.driver._requests == {}
 
 
-async def test_orders_for_connections_that_are_gone_are_dropped(made):
+async def test_commands_for_closed_connections_are_dropped(made):
     made.machine.answers[TimerFired] = lambda _: [CloseConnection(connection=99, reason="x")]
     made.driver.feed(TimerFired())
     assert made.crashes == []

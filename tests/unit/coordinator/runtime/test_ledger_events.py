@@ -70,7 +70,7 @@ async def log():
     return log
 
 
-async def test_an_epoch_is_told_step_by_step_and_shown_as_it_stands(log):
+async def test_epoch_progress_is_published_step_by_step(log):
     log.apply(StartCommand, topology=1, reason="test", deadline_ns=1_000_000_000)
     assert epoch_short(log.ledger.epochs.get(1))["duration_ms"] is None
     reports = tuple(
@@ -100,7 +100,7 @@ async def test_an_epoch_is_told_step_by_step_and_shown_as_it_stands(log):
     assert topology(log.ledger)["channels"] == [["p1", "p2"], ["p2", "p1"]]
 
 
-async def test_a_rollback_is_told_from_its_beginning_to_its_end(log):
+async def test_rollback_progress_is_published_from_start_to_end(log):
     log.apply(MarkLostCommand, session=2, cause="silent for 3 s")
     log.apply(RegisterCommand, participant="p2", boot_id="b9", agents=("w/p2",))
     membership = log.ledger.state.membership

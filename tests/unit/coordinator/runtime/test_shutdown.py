@@ -10,7 +10,7 @@ from coordinator.runtime.shutdown import _ask_leader
 from protocol.keys import ClusterKeys
 
 
-async def test_the_question_proves_a_token_and_does_not_carry_it():
+async def test_the_request_proves_a_token_without_carrying_it():
     keys, seen = ClusterKeys.from_secret(bytes(range(32))), []
     token = keys.token("viewer")
 

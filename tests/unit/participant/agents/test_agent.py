@@ -125,7 +125,7 @@ def test_a_handler_of_what_is_no_message_is_refused():
             def on_int(self, ctx: Context, n: int) -> None: ...
 
 
-def test_a_type_that_is_not_there_at_runtime_is_named():
+def test_a_type_that_does_not_exist_at_runtime_is_reported():
     with pytest.raises(TypeError, match="'Nowhere' cannot be found"):
 
         class Odd(Agent):
@@ -236,7 +236,7 @@ def test_a_field_name_that_the_agent_needs_is_refused():
             _cc_cells = value(int, default=0)
 
 
-def test_plain_data_that_looks_like_state_is_warned_of_with_what_to_write():
+def test_plain_data_that_looks_like_state_causes_a_warning_with_what_to_write():
     with pytest.warns(NotSaved) as caught:
 
         class Counting(Agent):

@@ -68,7 +68,7 @@ def test_nothing_leaves_when_the_handler_raises():
     assert not world.host.mailbox
 
 
-def test_message_ids_are_lineage():
+def test_message_ids_derive_from_their_parent():
     def act(ctx):
         ctx.send("ledger/a", Out([1]))
         ctx.after(1, Do())
@@ -126,7 +126,7 @@ def test_an_unsavable_message_is_refused_in_the_handler():
 
 
 @pytest.mark.parametrize("seconds", [-1, math.nan, math.inf, 1e12])
-def test_a_delay_that_is_none_is_refused(seconds):
+def test_an_invalid_delay_is_refused(seconds):
     caught = []
 
     def act(ctx):
@@ -163,7 +163,7 @@ def test_timers_of_one_instant_fire_in_the_order_in_which_they_were_set():
     assert [msgspec.msgpack.decode(envelope.body)["n"] for envelope, _ in world.host.mailbox] == [0, 3, 1, 2]
 
 
-def test_a_wish_for_an_epoch_is_part_of_the_result():
+def test_an_epoch_request_is_part_of_the_result():
     def act(ctx):
         for n in range(100):
             ctx.request_epoch(f"why {n}")

@@ -208,7 +208,7 @@ def test_a_field_that_was_removed_on_purpose_is_ignored_once_the_old_workers_are
     assert not new.versions.mixed
 
 
-def test_a_repeated_input_is_no_conflict_between_versions_in_either_direction():
+def test_a_repeated_input_is_not_a_conflict_between_versions_in_either_direction():
     old, new = rollout(OldRefund, NewRefund)
     replaying = Release(OldRefund)
 

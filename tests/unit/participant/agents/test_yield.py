@@ -43,7 +43,7 @@ def world_with(function):
 
 
 @pytest.mark.parametrize("function", [plain, streaming, passing_on])
-def test_its_message_fails_by_name(function):
+def test_a_handler_that_yields_fails_its_message(function):
     outcome = world_with(function).handle(Prompt())
     assert isinstance(outcome, DeadLettered)
     assert "has `yield`, so its body never runs" in outcome.reason
@@ -55,7 +55,7 @@ def test_a_decorator_may_run_it(caplog):
     assert (world.host.agent.runs, caplog.text) == (1, "")
 
 
-def test_a_class_with_such_a_hook_or_handler_is_warned_of(caplog):
+def test_a_class_with_such_a_hook_or_handler_causes_a_warning(caplog):
     class Chat(Agent):
         async def on_start(self, ctx):
             yield

@@ -47,7 +47,7 @@ def entry(name: str, claim_id: bytes = b"c", kind: Kind = Kind.STEP) -> Entry:
     )
 
 
-def test_token_is_a_position_and_nothing_else():
+def test_a_token_depends_only_on_the_position():
     """Golden: a token that changed with the build would do every effect of a rollback again."""
     assert effect_token("shop", "buyer/main", b"m" * 16, Kind.STEP, "charge", 0) == "4de0f7028276692f978d9264c666f3b6"
 
@@ -59,7 +59,7 @@ def test_a_key_is_known_whatever_turn_comes_to_it():
     assert [keyed, next_token(keyed)] == ["7dbf748fc7f12d234489a949829f6e6f", "cc27ce833b050366c90c119dc2e31f7f"]
 
 
-def test_an_older_build_goes_on_with_a_log_that_names_places():
+def test_an_older_build_continues_with_a_log_that_names_places():
     class Accepted(msgspec.Struct, array_like=True, frozen=True, tag=4):
         token: str
         intent: bytes
@@ -136,7 +136,7 @@ OPERATIONS = st.lists(
 
 @settings(max_examples=300)
 @given(OPERATIONS)
-def test_what_was_logged_makes_the_same_ledger_and_nobody_old_changes_it(operations):
+def test_replaying_the_log_rebuilds_the_ledger_and_fences_old_writers(operations):
     """I22, I29: replay of the changes = the live ledger; one result per claim; an old token never changes anything."""
     ledger = EffectLedger()
     logged = []

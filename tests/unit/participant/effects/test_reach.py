@@ -51,12 +51,12 @@ def test_a_shared_ledger_covers_all_that_is_in_no_folder():
     assert not any(map(covered_by_shared, (OURS, MANY)))
 
 
-def test_who_makes_no_steps_remembers_the_ledgers_of_those_who_did():
+def test_a_participant_that_makes_no_steps_remembers_the_ledgers_of_those_who_did():
     assert all(map(covered_by_none, (NONE, unnamed("p1", 3))))
     assert not any(map(covered_by_none, (OURS, SHARED, MANY)))
 
 
-def test_more_ledgers_than_are_carried_are_one_that_nobody_covers():
+def test_too_many_ledgers_collapse_into_one_uncovered_ledger():
     names = [f"p{number}/{number}" for number in range(LEDGERS_CARRIED_MAX)]
     known = added({}, names)
     assert list(known) == names
@@ -65,7 +65,7 @@ def test_more_ledgers_than_are_carried_are_one_that_nobody_covers():
     assert list(added({MANY: None}, [])) == [MANY]
 
 
-def test_people_are_told_hosts_and_names():
+def test_descriptions_include_hosts_and_ledger_names():
     assert shown([THEIRS, OURS, "p1@4"]) == "p1, p2, whose effect ledger is not known here (p1/aaaa, p1@4, p2/bbbb)"
     assert shown([unnamed("", 0)]).startswith("another participant, whose")
 
@@ -117,7 +117,7 @@ async def test_a_ledger_that_an_older_build_left_knows_all_that_its_participant_
     assert not effects(tmp_path / "lost").covers(unnamed("p1", 3))
 
 
-def test_whoever_comes_late_to_a_new_folder_says_so_for_all_that_follow(tmp_path):
+def test_a_participant_that_comes_late_to_a_new_folder_says_so_for_all_that_follow(tmp_path):
     first = effects(tmp_path)
     assert first.covers(unnamed("p1", 0))
     first.came_late()
@@ -127,7 +127,7 @@ def test_whoever_comes_late_to_a_new_folder_says_so_for_all_that_follow(tmp_path
     assert (tmp_path / "p1" / LOG_NAME / LATE_FILE).is_file()
 
 
-def test_whoever_comes_back_to_a_folder_that_lives_have_had_is_not_late(tmp_path):
+def test_a_participant_that_comes_back_to_a_folder_that_lives_have_had_is_not_late(tmp_path):
     effects(tmp_path)
     LocalFolder(tmp_path, "p1").take_over(Life(1, 1))
     again = effects(tmp_path)
@@ -135,7 +135,7 @@ def test_whoever_comes_back_to_a_folder_that_lives_have_had_is_not_late(tmp_path
     assert again.covers(unnamed("p1", 0))
 
 
-def test_who_died_before_it_had_the_folder_is_no_life_that_began_there(tmp_path):
+def test_who_died_before_it_had_the_folder_is_no_process_that_began_there(tmp_path):
     effects(tmp_path)
     again = effects(tmp_path)
     again.came_late()
@@ -149,7 +149,7 @@ def test_a_name_that_cannot_be_read_is_an_error_that_says_where_it_is(tmp_path):
         effects(tmp_path)
 
 
-def test_a_base_of_a_log_of_turns_without_ledgers_is_read(tmp_path):
+def test_a_base_of_a_turn_log_without_ledgers_is_read(tmp_path):
     """Of an older build."""
     folder = LocalFolder(tmp_path, "p1")
     base = TurnBase(

@@ -61,7 +61,7 @@ def test_what_was_done_before_the_cut_or_did_not_happen_is_not_given():
     assert kept.over, "no turn is looked up any more"
 
 
-def test_of_equal_ones_first_comes_what_nobody_will_ask_for():
+def test_among_equal_steps_the_one_nobody_will_request_is_used_first():
     one, two, three = (done(f"t{number}", f"m{number}") for number in (1, 2, 3))
     left = undone(one, two, three, over=("m2",))
     assert [left.find(wanted(place), known=False).token for place in ("a", "b", "c")] == ["t2", "t3", "t1"]
@@ -71,7 +71,7 @@ def test_of_equal_ones_first_comes_what_nobody_will_ask_for():
     assert anew.token not in {"t1", "t2", "t3"}, "the world outside knows its own token for something else"
 
 
-def test_results_that_differ_are_for_a_person_where_both_turns_are_over():
+def test_differing_results_of_finished_turns_need_an_operator():
     entries = (done("t1", "m1", result=b"1"), done("t2", "m2", result=b"2"))
     assert undone(*entries).find(wanted("new"), known=False).token == "t2"
     found = undone(*entries, over=("m1", "m2")).find(wanted("new"), known=False)
@@ -91,7 +91,7 @@ def test_arguments_that_are_not_known_to_be_the_same_are_for_a_person_too():
         assert (found.token, bool(found.unclear)) == ("new", unclear)
 
 
-def test_what_has_a_key_goes_to_that_key_alone():
+def test_a_keyed_result_matches_only_that_key():
     left = undone(done("t1", "m1", key=b"k"), over=("m1",))
     assert left.find(wanted("new"), known=False) == Found("new")
     assert left.find(wanted("t1", "m3", key=b"k", again=False), known=True).token == "t1"
@@ -109,7 +109,7 @@ def test_an_older_build_does_not_say_when_a_step_was_claimed():
     assert unclosed.find(wanted("new"), known=False) == Found("new")
 
 
-def test_a_turn_that_was_waiting_goes_on_with_what_it_did_when_new_code_gives_a_key_or_takes_it_away():
+def test_a_turn_that_was_waiting_continues_with_what_it_did_when_new_code_gives_a_key_or_takes_it_away():
     """Each once, and only what the turn has not come to."""
     for before, after in ((b"", b"k"), (b"k", b"")):
         for claimed in (2, 3):  # before the cut in which the turn was running, and after it
@@ -124,7 +124,7 @@ def test_a_turn_that_was_waiting_goes_on_with_what_it_did_when_new_code_gives_a_
 
 
 @pytest.mark.parametrize("key", [b"", b"k"])
-def test_the_same_holds_where_the_ledger_had_heard_of_the_turn_s_end_and_the_log_of_turns_had_not(key):
+def test_the_same_holds_where_the_ledger_had_heard_of_the_turn_s_end_and_the_turn_log_had_not(key):
     resumed = Descent(Ancestry(incarnation=1), participant="p1", session=2, base=3)
     left = undone(done("t1", "m1", key=key, closed_after=3, closed_in=1), history=resumed)
     assert left.find(wanted("new", "m1", key=b"" if key else b"k"), known=False).token == "t1"

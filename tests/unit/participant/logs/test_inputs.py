@@ -52,7 +52,7 @@ def looked_up(index: InputIndex, token: str, *, body: bytes = b"body"):
     return index.look_up(token_hash("shop", token), input_digest("a/b", "order", 1, body))
 
 
-def test_records_come_back_as_they_were():
+def test_records_round_trip():
     records = [taken("t"), MarkRecord(3, 9), JoinRecord(2, 4), TokensRecord(((b"t" * 16, b"d" * 16, 5),))]
     body = b"\x94" + b"".join(encode_record(record) for record in records)
     assert decode_records(body, "here") == records
@@ -60,7 +60,7 @@ def test_records_come_back_as_they_were():
 
 
 @pytest.mark.parametrize("body", [b"", b"\x91\x01", b"\x91\x91\xa5other", b"\xc1"])
-def test_other_bytes_are_not_an_input_log_s(body):
+def test_foreign_bytes_are_not_accepted_as_input_records(body):
     with pytest.raises(ObjectCorrupt, match="here"):
         decode_records(body, "here")
 
@@ -93,7 +93,7 @@ def test_digests_and_ids_depend_on_all_that_was_asked_for():
 
 
 @pytest.mark.parametrize("token", ["", "x" * 257, "line\nbreak", "\0"])
-def test_what_is_no_token_is_refused(token):
+def test_an_invalid_token_is_refused(token):
     with pytest.raises(LimitExceeded, match="a token must be 1 to 256"):
         check_token(token)
 
@@ -206,7 +206,7 @@ AGAIN = Ancestry(incarnation=4, through=((3, 8), (1, 5)))
         "an older build alone",
     ],
 )
-def test_a_member_that_begins_anew_replays_what_rollbacks_have_undone_and_nothing_else(joins, position):
+def test_a_member_that_restarts_replays_what_rollbacks_have_undone_and_nothing_else(joins, position):
     index = index_of(*[JoinRecord(epoch, at, incarnation) for incarnation, epoch, at in joins])
     assert index.position_since(AGAIN, 99) == position
 
@@ -234,7 +234,7 @@ def test_a_member_that_begins_anew_replays_what_rollbacks_have_undone_and_nothin
         "how it came has been deleted",
     ],
 )
-def test_who_has_no_agents_knows_by_itself_where_an_epoch_was_cut(cuts, joins, position):
+def test_a_participant_that_has_no_agents_knows_by_itself_where_an_epoch_was_cut(cuts, joins, position):
     records = [JoinRecord(epoch, at, incarnation) for incarnation, epoch, at in joins]
     index = index_of(*records, *[TokensRecord((), cut) for cut in cuts.items()])
     assert index.position_since(AGAIN, 99) == position
@@ -261,7 +261,7 @@ def said(number: int, *, body: bytes = b"x") -> Envelope:
     return Envelope(token_message_id(number.to_bytes(16, "big")), OUTSIDE, AgentId("x/y"), "order", 1, body)
 
 
-def test_had_inputs_come_in_blocks_whose_bytes_stay_once_they_are_full():
+def test_seen_inputs_come_in_blocks_whose_bytes_stay_once_they_are_full():
     had = HadInputs((number.to_bytes(16, "big"), b"d" * 16) for number in range(TOKENS_PER_BLOCK + 3))
     first = had.blocks()
     assert [len(msgspec.msgpack.decode(block)) for block in first] == [TOKENS_PER_BLOCK, 3]
@@ -272,7 +272,7 @@ def test_had_inputs_come_in_blocks_whose_bytes_stay_once_they_are_full():
     assert HadInputs().blocks() == ()
 
 
-def test_had_inputs_are_known_again_from_what_an_epoch_holds_of_them():
+def test_seen_inputs_are_known_again_from_what_an_epoch_holds_of_them():
     had = HadInputs()
     assert had.add(said(1))
     assert had.add(said(2))
@@ -285,13 +285,13 @@ def test_had_inputs_are_known_again_from_what_an_epoch_holds_of_them():
     assert again.blocks() == had.blocks()
 
 
-def test_had_inputs_are_known_from_an_older_build_s_epoch_which_has_hashes_of_tokens():
+def test_seen_inputs_are_known_from_an_older_build_s_epoch_which_has_hashes_of_tokens():
     hashed = b"\x01" * 16
     had = HadInputs([(hashed, b"d" * 16)])
     assert had.digest(token_message_id(hashed)) == b"d" * 16
 
 
-def test_the_oldest_had_inputs_are_forgotten_and_no_more_is_held_than_an_epoch_holds():
+def test_the_oldest_seen_inputs_are_forgotten_and_no_more_is_held_than_an_epoch_holds():
     had = HadInputs()
     kept = TOKENS_PER_BLOCK * TOKEN_BLOCKS_MAX
     for number in range(kept + TOKENS_PER_BLOCK):

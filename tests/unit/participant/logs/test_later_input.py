@@ -77,6 +77,6 @@ def test_no_caller_can_give_the_mark():
 
 
 @pytest.mark.parametrize(("tokens", "everything"), [([""], False), (["a"], True), ([*map(str, range(201))], False)])
-def test_a_choice_that_is_unclear_or_too_long_is_refused(tokens, everything):
+def test_an_ambiguous_or_oversized_selection_is_refused(tokens, everything):
     with pytest.raises(LimitExceeded):
         Choice.of({"leave_out": tokens, "leave_out_all": everything})

@@ -324,7 +324,7 @@ async def test_a_log_cut_at_any_byte_gives_the_turns_before_it_and_nothing_half(
     assert set(counts) == {1, 2, 3, 4, 5, 6}
 
 
-async def test_after_a_rollback_the_log_begins_anew_and_forgets_what_did_not_happen(tmp_path: Any):
+async def test_after_a_rollback_the_log_restarts_and_forgets_what_did_not_happen(tmp_path: Any):
     world, logger = await logged_world(FolderFiles.made(tmp_path / "turns"), 4)
     beginning = logger.start_over(Life(2, 1), world.hosts.values())
     world.writer = logger.writer

@@ -88,7 +88,7 @@ def restore(incarnation: int, *, session: int = 1, term: int = 1, world: World |
     )
 
 
-def test_what_an_incarnation_comes_from_is_that_of_the_order_that_entered_it():
+def test_an_incarnation_takes_its_ancestry_from_the_restore_command():
     first, second = Ancestry(incarnation=1), Ancestry(incarnation=2, through=((1, 5),))
     machine = ParticipantMachine("a")
     assert machine.ancestry is None
@@ -111,7 +111,7 @@ def test_participant_of_another_durability_ends(logged, durability):
     assert machine.session == 0
 
 
-def test_order_halts_the_agents_loads_their_part_and_is_answered() -> None:
+def test_a_restore_command_halts_agents_loads_state_and_is_acknowledged() -> None:
     world = World("ab")
     effects = order(world, "a")
     assert kinds(effects) == ["HaltAgents", "RestoreLocal"]
@@ -138,7 +138,7 @@ def test_incarnation_is_on_the_disk_before_anything_is_loaded() -> None:
     assert list(machine.step(IncarnationPersisted(incarnation=2), 3))[1:] == []
 
 
-def test_incarnation_that_an_earlier_life_entered_is_refused() -> None:
+def test_incarnation_that_an_earlier_process_entered_is_refused() -> None:
     machine = machine_with_disk(entered=2)
     (effect,) = machine.step(restore(2), 1)
     assert isinstance(effect.message, RestoreFailed)
@@ -147,13 +147,13 @@ def test_incarnation_that_an_earlier_life_entered_is_refused() -> None:
     assert kinds(list(machine.step(restore(3), 2))) == ["HaltAgents", "PersistIncarnation"]
 
 
-def test_order_for_another_life_is_ignored() -> None:
+def test_a_command_for_another_process_is_ignored() -> None:
     machine = machine_with_disk()
     assert list(machine.step(restore(2, session=7), 1)) == []
     assert machine.statistics()["orders_foreign"] == 1
 
 
-def test_repeated_order_is_answered_again_and_changes_nothing() -> None:
+def test_repeated_command_is_answered_again_and_changes_nothing() -> None:
     world = World("ab")
     order(world, "a")
     assert order(world, "a") == []
@@ -167,7 +167,7 @@ def test_repeated_order_is_answered_again_and_changes_nothing() -> None:
     assert world["a"].machine.topology is not None
 
 
-def test_failure_is_said_again_too_and_no_topology_begins_it() -> None:
+def test_failure_is_resent_too_and_no_topology_begins_it() -> None:
     world = World("ab")
     order(world, "a")
     world["a"].step(LocalNotRestored(incarnation=2, kind="unfit", cause="agent x/y: no field z"))
@@ -178,7 +178,7 @@ def test_failure_is_said_again_too_and_no_topology_begins_it() -> None:
     assert world["a"].topologies[-1].topology.version == 1
 
 
-def test_newer_order_takes_the_place_of_the_one_that_is_carried_out() -> None:
+def test_a_newer_command_supersedes_the_running_one() -> None:
     world = World("ab")
     order(world, "a", 2)
     assert kinds(order(world, "a", 3)) == ["HaltAgents", "RestoreLocal"]
@@ -208,7 +208,7 @@ def test_nothing_of_the_old_incarnation_is_taken_after_the_order() -> None:
     assert world["a"].recorded == {}
 
 
-def test_what_comes_of_the_new_one_too_early_is_parked_and_taken_once() -> None:
+def test_early_frames_of_a_new_incarnation_are_buffered_and_delivered_once() -> None:
     world = World("ab")
     for name in "ab":
         order(world, name)
@@ -246,7 +246,7 @@ def test_frames_of_an_incarnation_that_was_not_ordered_yet_are_parked_too() -> N
     assert world["a"].received == [("agent/b", 5)]
 
 
-def test_unrouted_messages_of_the_epoch_go_on_before_what_came_meanwhile() -> None:
+def test_unrouted_messages_of_the_epoch_continue_before_what_came_meanwhile() -> None:
     world = World("ab")
     for name in "ab":
         order(world, name)
@@ -266,7 +266,7 @@ def test_registration_alone_takes_nobody_into_a_newer_incarnation() -> None:
     assert world["a"].machine.topology is not None
 
 
-def test_life_that_joins_has_its_incarnation_on_the_disk_first() -> None:
+def test_process_that_joins_has_its_incarnation_on_the_disk_first() -> None:
     machine = machine_with_disk()
     world = World("ab")
     topology = TopologyChanged(term=1, session=1, incarnation=1, version=1, members=world.members())
@@ -277,7 +277,7 @@ def test_life_that_joins_has_its_incarnation_on_the_disk_first() -> None:
     assert not [effect for effect in effects if isinstance(effect, EnterTopology) and effect.restored]
 
 
-def test_restore_order_for_a_life_that_is_about_to_join_wins() -> None:
+def test_restore_command_for_a_process_that_is_about_to_join_wins() -> None:
     machine = machine_with_disk()
     world = World("ab")
     topology = TopologyChanged(term=1, session=1, incarnation=1, version=1, members=world.members())
@@ -287,7 +287,7 @@ def test_restore_order_for_a_life_that_is_about_to_join_wins() -> None:
     assert kinds(list(machine.step(IncarnationPersisted(incarnation=2), 4))) == ["RestoreLocal"]
 
 
-def test_who_wanted_to_leave_says_so_again_in_the_new_incarnation() -> None:
+def test_a_participant_that_wanted_to_leave_says_so_again_in_the_new_incarnation() -> None:
     world = World("ab")
     world["a"].step(LeaveRequested())
     for name in "ab":
@@ -298,7 +298,7 @@ def test_who_wanted_to_leave_says_so_again_in_the_new_incarnation() -> None:
 
 
 @pytest.mark.parametrize("seed", range(60))
-def test_any_order_of_repeated_and_late_orders_enters_each_incarnation_once(seed: int) -> None:
+def test_any_order_of_repeated_and_late_commands_enters_each_incarnation_once(seed: int) -> None:
     """Orders of three incarnations, two terms and two lives, answers of the disk and the loader, in any order."""
     chance = random.Random(seed)
     world = World("ab")
@@ -354,7 +354,7 @@ def test_stale_frames_of_two_incarnations_do_not_reach_agents() -> None:
 
 
 @pytest.mark.parametrize("loaded", [False, True])
-def test_start_order_while_it_comes_back_is_refused_at_once_and_not_met_with_silence(loaded: bool) -> None:
+def test_start_command_while_it_comes_back_is_refused_at_once_and_not_met_with_silence(loaded: bool) -> None:
     """Not ready: its part is being loaded, or is there and nobody has said that all begin."""
     world = World("ab")
     order(world, "a")

@@ -35,7 +35,7 @@ def test_a_renewal_counts_from_when_it_was_asked_for(rule):
 
 
 @pytest.mark.parametrize(("rule", "goes_on"), [("strict", False), ("lenient", True)])
-def test_only_a_lenient_lease_goes_on_without_an_answer(rule, goes_on):
+def test_only_a_lenient_lease_continues_without_an_answer(rule, goes_on):
     lease = under(rule)
     lease.unanswered(T, 1)
     assert lease.holds(T) == goes_on
@@ -74,7 +74,7 @@ def test_nobody_is_waited_for_in_the_first_incarnation_or_after_a_crash_where_no
     assert lenient.others_left_ns(T, moved=True) > EFFECT_LEASE_NS
 
 
-def test_input_needs_the_word_of_the_leader_or_a_read_of_the_fence_that_began_after_it_came():
+def test_input_needs_leader_confirmation_or_a_later_fence_read():
     lease = under("strict")
     assert not lease.was_current(T, 1)
     lease.vouched(T)

@@ -95,7 +95,7 @@ def test_a_topology_that_is_not_for_us_changes_nothing(members: tuple[Member, ..
     assert len(world["a"].said(TopologyAccepted)) == 1
 
 
-def test_orders_for_another_session_or_of_a_lower_term_are_ignored() -> None:
+def test_commands_for_another_session_or_a_lower_term_are_ignored() -> None:
     world = World("ab")
     world["a"].control(StartEpoch, session=7, incarnation=1, epoch=1, topology=1, deadline_ns=1)
     world["a"].control(Registered, term=3, incarnation=1, lease_ns=1)
@@ -106,7 +106,7 @@ def test_orders_for_another_session_or_of_a_lower_term_are_ignored() -> None:
     assert not world["a"].recorded
 
 
-def test_orders_of_another_incarnation_are_ignored() -> None:
+def test_commands_of_another_incarnation_are_ignored() -> None:
     world = World("ab")
     world["a"].control(StartEpoch, incarnation=2, epoch=1, topology=1, deadline_ns=1)
     world["a"].control(TopologyChanged, incarnation=2, version=2, members=world.members())
@@ -126,7 +126,7 @@ def test_a_fenced_participant_ends_with_the_reason() -> None:
     assert world["a"].ended == ["session 1 has ended: lease ran out"]
 
 
-def test_a_refusal_is_the_drivers_business() -> None:
+def test_the_driver_handles_refusals() -> None:
     world = World("ab")
     assert world["a"].step(ControlArrived(message=RegisterRefused(code="full", sentence="x"))) == []
 
@@ -140,7 +140,7 @@ def test_there_is_no_heartbeat_before_there_is_a_session() -> None:
     assert world["a"].machine.heartbeat().open_epochs == (4,)
 
 
-def test_leaving_is_said_again_after_a_reconnect_and_ends_the_channels() -> None:
+def test_leaving_is_resent_after_a_reconnect_and_ends_the_channels() -> None:
     world = World("ab")
     world["a"].step(LeaveRequested())
     world["a"].control(Registered, incarnation=1, lease_ns=1)
@@ -281,7 +281,7 @@ def test_a_reconnect_sends_what_was_not_acknowledged() -> None:
     assert [amount for _, amount in world["b"].received] == [1, 2]
 
 
-def test_acknowledgements_ride_on_frames_or_leave_by_themselves() -> None:
+def test_acknowledgements_are_piggybacked_or_sent_alone() -> None:
     world = World("ab")
     world["a"].pay("b", 1)
     world.flush()
@@ -296,7 +296,7 @@ def test_acknowledgements_ride_on_frames_or_leave_by_themselves() -> None:
     assert [(frame.kind, frame.ack) for _, frame in world.network] == [(KIND_ACK, 1)]
 
 
-def test_much_received_is_acknowledged_at_once() -> None:
+def test_a_large_received_volume_is_acknowledged_immediately() -> None:
     world = World("ab")
     for number in range(3):
         envelope = message("a", "b", 1, number)[0]
@@ -350,7 +350,7 @@ def frame_from_a(world: World, **changes) -> FrameArrived:
         ({"ack": 99}, "frames_impossible"),
     ],
 )
-def test_frames_of_an_older_life_or_that_make_no_sense_are_counted(changes: dict[str, int], counter: str) -> None:
+def test_frames_of_an_older_process_or_that_are_invalid_are_counted(changes: dict[str, int], counter: str) -> None:
     world = World("ab")
     world["b"].step(frame_from_a(world, **changes))
     assert world["b"].machine.statistics()[counter] == 1
@@ -366,7 +366,7 @@ def test_frames_of_a_session_that_the_next_topology_brings_are_parked() -> None:
     assert world["b"].received == [("agent/a", 5)]
 
 
-def test_what_is_parked_is_bounded() -> None:
+def test_the_parked_frame_buffer_is_bounded() -> None:
     world = World("ab", channel_limits=ChannelLimits(parked_bytes=1000))
     for _ in range(100):
         world["b"].step(frame_from_a(world, incarnation=2))
@@ -396,7 +396,7 @@ def test_a_new_session_of_a_peer_begins_new_streams_and_counts_what_is_lost() ->
     assert [(frame.first, frame.target_session) for _, frame in world.network] == [(1, 5)]
 
 
-def test_a_channel_that_comes_and_goes_with_the_topology_begins_anew() -> None:
+def test_a_channel_that_comes_and_goes_with_the_topology_restarts() -> None:
     world = World("ab")
     world["a"].pay("b", 1)
     world.run()
@@ -414,7 +414,7 @@ def test_a_channel_that_comes_and_goes_with_the_topology_begins_anew() -> None:
 # --- epochs ---------------------------------------------------------------------------------------------------------
 
 
-def test_a_start_order_records_first_and_then_puts_markers_on_all_channels() -> None:
+def test_a_start_command_records_first_and_then_puts_markers_on_all_channels() -> None:
     world = World("abc")
     world["a"].pay("b", 5)
     world["a"].log.clear()
@@ -522,7 +522,7 @@ def test_a_broken_connection_in_the_middle_of_an_epoch_loses_nothing_of_it() -> 
     assert world.check(1, total=200) == 11
 
 
-def test_reports_and_failures_are_said_again_after_a_reconnect_until_they_are_answered() -> None:
+def test_reports_and_failures_are_reported_again_after_a_reconnect_until_they_are_answered() -> None:
     world = World("ab")
     world.start(1)
     world.run()
@@ -540,7 +540,7 @@ def test_reports_and_failures_are_said_again_after_a_reconnect_until_they_are_an
     assert [type(one) for one in world["a"].controls] == [TopologyAccepted]
 
 
-def test_a_repeated_start_order_is_answered_with_the_report_again() -> None:
+def test_a_repeated_start_command_is_answered_with_the_report_again() -> None:
     world = World("ab")
     world.start(1)
     world.run()
@@ -618,7 +618,7 @@ def test_recording_past_the_limit_fails_the_epoch_and_names_the_channel() -> Non
     assert len(world["b"].received) == 20
 
 
-def test_a_start_order_in_a_topology_that_is_not_here_fails_at_once() -> None:
+def test_a_start_command_in_a_topology_that_is_not_here_fails_at_once() -> None:
     world = World("ab")
     world["a"].control(StartEpoch, incarnation=1, epoch=1, topology=9, deadline_ns=1)
     (failed,) = world["a"].said(EpochFailed)
@@ -668,7 +668,7 @@ def test_a_newcomer_takes_no_part_in_an_epoch_that_was_started_before_it_came() 
     assert fresh.newest_epoch == 4
 
 
-def test_progress_is_told_with_the_channels_that_are_open() -> None:
+def test_progress_is_reported_with_the_channels_that_are_open() -> None:
     world = World("abc")
     world.start(1, "a")
     (recorded,) = world["a"].said(EpochProgress)
@@ -815,7 +815,7 @@ def test_failures_that_nobody_answers_are_bounded() -> None:
     assert said[-1] == 199
 
 
-def test_leaving_before_there_is_a_session_is_said_with_the_registration() -> None:
+def test_leaving_before_there_is_a_session_is_reported_with_the_registration() -> None:
     machine = ParticipantMachine("a")
     assert machine.step(LeaveRequested(), 1) == []
     effects = machine.step(ControlArrived(message=Registered(term=1, session=3, incarnation=1, lease_ns=1)), 2)

@@ -163,7 +163,7 @@ def test_sinks_do_not_wait_for_each_other():
     assert box.step(answered(batch_of(effects, "audit")), 0) == [LetGoOutputs(outputs=((SELLER, 2),))]
 
 
-def test_a_failing_sink_is_tried_again_with_doubling_pauses_and_said_once():
+def test_a_failing_sink_is_retried_with_doubling_pauses_and_said_once():
     box = Outbox(["receipts"])
     batch = released(box, 1)
     now, pause = 0, RETRY_NS
@@ -193,7 +193,7 @@ def test_after_a_success_the_pauses_begin_small_again():
     assert any(isinstance(effect, TellSinkFailing) for effect in effects)
 
 
-def test_a_refused_output_is_put_aside_and_the_others_go_on():
+def test_a_refused_output_is_set_aside_and_the_others_continue():
     box = Outbox(["receipts"])
     batch = released(box, 1, 2, 3)
     effects = box.step(answered(batch, DELIVERED, Receipt(Outcome.REFUSED, "no such column"), DUPLICATE), 0)
@@ -207,7 +207,7 @@ def test_a_refused_output_is_put_aside_and_the_others_go_on():
     }
 
 
-def test_a_payload_that_came_out_differently_is_said():
+def test_a_payload_that_came_out_differently_is_reported():
     box = Outbox(["receipts"])
     batch = released(box, 1)
     effects = box.step(answered(batch, Receipt(Outcome.DIVERGED)), 0)
@@ -253,7 +253,7 @@ def test_a_fenced_writer_ends_and_nothing_leaves_any_more():
     assert box.step(OutboxTimerFired(), 1 << 60) == []
 
 
-def test_an_overtaken_incarnation_waits_for_its_restore_order_with_nothing_leaving():
+def test_an_overtaken_incarnation_waits_for_its_restore_command_with_nothing_leaving():
     """Fences are raised before restore orders leave: whoever is told so is not yet a zombie."""
     box = Outbox(["receipts", "audit"])
     box.step(emitted(1), 0)
@@ -299,7 +299,7 @@ def test_outputs_know_the_newest_epoch_that_they_are_no_part_of():
     assert held.outputs[0].after == 6
 
 
-def test_much_that_is_held_asks_for_an_epoch_once_and_too_much_stops_agents_from_emitting():
+def test_held_outputs_first_request_an_epoch_and_then_apply_backpressure():
     box = Outbox(["receipts"], bytes_max=10_000, wants_epoch_bytes=5_000)
     assert not any(isinstance(effect, WantEpoch) for effect in box.step(emitted(1, size=3_000), 0))
     assert any(isinstance(effect, WantEpoch) for effect in box.step(emitted(2, size=3_000), 0))

@@ -28,7 +28,7 @@ def counters(tmp_path, monkeypatch):
         ("oom_kill 2\n", "Segmentation fault", CRASHED),
     ],
 )
-def test_a_death_is_a_kill_unless_memory_ran_out_or_it_left_words(tmp_path, counters, caplog, after, words, cause):
+def test_a_death_counts_as_a_kill_without_an_oom_or_a_crash_report(tmp_path, counters, caplog, after, words, cause):
     dead = CauseOfDeath(tmp_path)
     dead.prepare()
     counters.write_text(after)

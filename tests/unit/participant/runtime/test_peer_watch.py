@@ -42,7 +42,7 @@ class World:
         return SimpleNamespace(cancel=self.due.clear)
 
 
-def test_a_peer_that_stays_silent_is_told_once_and_at_once_and_so_is_its_return(caplog):
+def test_a_peer_that_stays_silent_is_reported_once_and_at_once_and_so_is_its_return(caplog):
     caplog.set_level(logging.INFO)
     world = World(p2=2, p3=3)
     world.silent = {"p2": "no answer"}
@@ -77,7 +77,7 @@ def test_a_thousand_silent_peers_do_not_fill_the_log(caplog):
     assert len(caplog.messages) == ALERTS_LISTED_MAX
 
 
-def test_nothing_is_looked_at_without_peers_or_after_the_end():
+def test_no_polling_happens_without_peers_or_after_shutdown():
     assert World().due == []
     world = World(p2=2)
     world.watch.stop()

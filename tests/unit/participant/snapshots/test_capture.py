@@ -269,7 +269,7 @@ def test_deleted_keys_do_not_come_back():
     assert content(world.restored(Store("main"), snapshot).agent) == content(agent)
 
 
-def test_overlays_are_merged_and_a_field_is_written_anew_when_much_has_changed():
+def test_overlays_are_merged_and_a_field_is_rewritten_when_much_has_changed():
     """Many epochs of small changes: the number of segments stays bounded, and so do the bytes per epoch."""
     world, agent = store(fill)
     source = random.Random(2)
@@ -433,7 +433,7 @@ def test_the_local_snapshot_names_channels_and_unrouted_messages():
     assert decode_object(objects[name], name).head.snapshot == snapshot
 
 
-def test_a_mailbox_that_is_none_is_corrupt():
+def test_an_invalid_mailbox_is_corrupt():
     assert split_envelopes(b"", "x") == []
     assert split_timers(b"", "x") == []
     for data in (b"\xc1", b"\x01", b"\x91"):
@@ -504,7 +504,7 @@ def test_a_long_run_of_aborted_epochs_is_not_remembered_one_by_one(encoded: bool
 
 @pytest.mark.thorough(but=["0", "1", "2"])
 @pytest.mark.parametrize("seed", range(25))
-def test_what_is_kept_of_the_past_is_enough_whatever_epochs_do(seed: int):
+def test_retained_history_suffices_for_any_epoch_sequence(seed: int):
     """Epochs that overlap, commit, abort before or after they are encoded, in any order, against whole copies."""
     source = random.Random(seed)
     world, agent = store(fill)

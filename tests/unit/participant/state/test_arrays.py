@@ -41,7 +41,7 @@ def test_an_array_comes_back_with_dtype_shape_and_elements(array):
 
 
 @pytest.mark.parametrize("value", [np.array([{}]), np.zeros(1, "i4,i4"), np.ma.array([1], mask=[True]), [1.0], None])
-def test_what_would_come_back_changed_is_refused(value):
+def test_an_array_that_cannot_round_trip_is_refused(value):
     with pytest.raises(Unsavable, match=r"dtype is|declared type is ndarray"):
         Schema(np.ndarray).encode(value, "a/b", "x")
 
@@ -53,7 +53,7 @@ def test_the_same_elements_in_another_shape_or_dtype_are_a_change():
     assert not any(form.is_form_of(stored, each) for each in (GRID.ravel(), GRID.view("i4"), GRID[1:], GRID + 1))
 
 
-def test_people_see_type_and_shape_and_post_lists():
+def test_arrays_display_type_and_shape_and_can_be_posted_as_lists():
     data = Schema(np.ndarray).encode(GRID, "a/b", "x")
     assert shown(decode_value(data, "x")) == {"array": "numpy", "dtype": "float32", "shape": [3, 4]}
     assert Schema(Passage).decode_json(b'{"vector": [1, 2.5]}').vector.tolist() == [1, 2.5]

@@ -182,7 +182,7 @@ def test_what_a_turn_set_and_then_changed_in_place_is_saved_as_changed():
     assert (shop.orders["o"].cents, shop.names) == (5, ["a", "b"])
 
 
-def test_an_object_kept_elsewhere_has_no_way_back_into_the_state():
+def test_an_outside_reference_cannot_modify_state():
     cluster, shop = world()
     kept = []
 
@@ -200,7 +200,7 @@ def test_an_object_kept_elsewhere_has_no_way_back_into_the_state():
     assert (shop.orders["o"].cents, shop.names) == (1, ["a"])
 
 
-def test_an_object_put_into_a_value_in_place_has_no_way_back_either():
+def test_an_object_inserted_in_place_cannot_modify_state_later():
     """As a task does that outlives its turn, or a cache in a plain attribute."""
     cluster, shop = world()
     kept = {}

@@ -97,23 +97,23 @@ def idle(chat):
         ("chats", lambda chat: chat.chats.setdefault("bob", [])),
     ],
 )
-def test_a_write_through_what_was_kept_is_named_once(field, get, caplog):
+def test_a_write_through_a_stale_reference_is_reported_once(field, get, caplog):
     chat = run(keep(get), idle, write, write)
     assert caplog.text.count(f"kept from self.{field} in an earlier turn") == 1
     assert "lost" not in repr([getattr(chat, field), dict(chat.chats)])
 
 
-def test_so_is_a_field_of_a_record_that_was_kept_after_many_turns(caplog):
+def test_a_write_to_a_stale_record_is_reported_after_many_turns(caplog):
     run(*[lambda chat: chat.talk] * 6, keep(lambda chat: chat.talk), lambda chat: setattr(chat.kept, "lines", ["lost"]))
     assert "changed a Talk that it kept from self.talk" in caplog.text
 
 
-def test_so_is_a_list_in_a_tuple_that_was_kept(caplog):
+def test_a_write_to_a_list_in_a_stale_tuple_is_reported(caplog):
     run(keep(lambda chat: chat.pair), lambda chat: chat.kept[1].append("lost"))
     assert "kept from self.pair" in caplog.text
 
 
-def test_so_is_a_write_in_a_turn_that_also_reads_the_field(caplog):
+def test_a_stale_write_is_reported_even_if_the_turn_reads_the_field(caplog):
     run(keep(lambda chat: chat.history), lambda chat: (chat.history, write(chat)))
     assert "self.history" in caplog.text
 
@@ -131,7 +131,7 @@ def train_and_assign(chat):
 @pytest.mark.parametrize(
     ("field", "get"), [("weights", lambda chat: chat.weights), ("layers", lambda chat: chat.layers["first"])]
 )
-def test_so_is_an_element_of_an_array(field, get, before, caplog):
+def test_a_write_to_a_stale_array_is_reported(field, get, before, caplog):
     run(keep(get), *[idle] * before, train, *[idle] * before)
     assert f"changed a ndarray that it kept from self.{field}" in caplog.text
 
@@ -162,7 +162,7 @@ def change_an_item(chat):
         (save_message, lambda chat: chat.history.append("a")),
     ],
 )
-def test_nothing_is_said_where_nothing_is_lost(turns, caplog):
+def test_no_warning_is_given_if_nothing_is_lost(turns, caplog):
     run(*turns)
     assert "kept from" not in caplog.text
 

@@ -32,7 +32,7 @@ def said(declared, typed):
 
 
 @pytest.mark.parametrize("cls", [Plain, Model])
-def test_the_field_is_named(cls):
+def test_the_field_is_reported(cls):
     assert said(cls, {"amount": "1,10"}) == "Amount must be a number such as 1.10."
     assert said(cls, {"amount": 1, "due_on": "Monday"}) == "Due on must be a date such as 2030-01-31."
     assert said(list[cls], [{"amount": 1}, {}]) == "Amount of item 2 is missing."

@@ -262,7 +262,7 @@ def test_one_lost_frame_costs_one_frame():
     assert end.statistics()["frames_resent"] == 1
 
 
-def test_reconnect_takes_the_place_of_a_recovery():
+def test_reconnect_replaces_a_recovery():
     end = SendingEnd(C, frame_bytes=1, resend_ns=100)
     end.put(items(1, 4))
     end.frames(NOW)
@@ -328,7 +328,7 @@ def test_batch_that_overlaps_what_was_received_is_cut_to_the_item():
     assert end.accept(2, items(2, 4)) == [(4, items(4, 2))]
 
 
-def test_what_is_ahead_of_a_gap_waits_in_order():
+def test_items_after_a_gap_are_buffered_in_order():
     end = ReceivingEnd(C)
     assert end.accept(5, items(5, 2)) == []
     assert end.accept(3, items(3, 2)) == []
@@ -349,7 +349,7 @@ def test_overlapping_runs_ahead_are_cut_to_the_item():
     assert end.statistics()["ahead_bytes"] == 0
 
 
-def test_longer_run_takes_the_place_of_a_shorter_one_of_the_same_number():
+def test_longer_run_replaces_a_shorter_one_of_the_same_number():
     end = ReceivingEnd(C)
     end.accept(2, items(2, 1))
     end.accept(2, items(2, 3))

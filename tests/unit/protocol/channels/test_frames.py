@@ -44,7 +44,7 @@ def patched(frame, offset, form, value):
 
 
 @pytest.mark.parametrize(("name", "fields"), [("frame-v1-data", FIELDS), ("frame-v1-ack", ACK)])
-def test_version_1_is_these_bytes_for_ever(codec, name, fields):
+def test_version_1_is_these_bytes_forever(codec, name, fields):
     """Golden bytes: a change here is a new format version."""
     golden = bytes.fromhex((DATA / f"{name}.hex").read_text())
     assert codec.encode(**fields) == golden
@@ -147,7 +147,7 @@ def test_every_flipped_bit_is_refused(codec):
         (54, ">Q", 100, ForgedFrame, "MAC"),
     ],
 )
-def test_each_wrong_field_is_named(codec, offset, form, value, error, says):
+def test_each_wrong_field_is_reported(codec, offset, form, value, error, says):
     with pytest.raises(error, match=says):
         codec.verify_and_open(patched(codec.encode(**FIELDS), offset, form, value))
 

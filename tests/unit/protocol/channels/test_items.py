@@ -54,7 +54,7 @@ def test_asking_one_kind_for_what_another_has_is_refused():
             marker_epoch(item)
 
 
-def test_what_cannot_be_an_item_is_not_made():
+def test_an_invalid_item_cannot_be_created():
     with pytest.raises(LocalProtocolError):
         encode_message_item(b"")
     with pytest.raises(LimitExceeded):

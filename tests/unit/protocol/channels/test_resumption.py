@@ -26,7 +26,7 @@ def member(name: str, session: int, line: int = 0, *streams: StreamEnd) -> Membe
     return Member(id=name, session=session, line=line, streams=streams)
 
 
-def test_a_member_that_begins_is_a_line_of_its_own():
+def test_a_new_member_starts_its_own_lineage():
     assert line_of(member("a", 7)) == 7
     assert line_of(member("a", 7, 3)) == 3
 
@@ -82,7 +82,7 @@ def test_a_survivor_computes_the_digest_from_the_base_on(base: int):
     assert end.digest() == digest_of(ITEMS[base:13])
 
 
-def test_a_base_that_is_none_is_refused():
+def test_an_invalid_base_is_refused():
     end = SendingEnd(CHANNEL)
     end.put(ITEMS[:8])
     end.frames(0)
@@ -110,7 +110,7 @@ def test_a_cut_before_the_base_has_the_digest_of_what_follows_it(cut: int, base:
     assert receiver.digest() == digest_of(ITEMS[base:10])
 
 
-def test_nothing_leaves_beyond_what_may_and_what_may_be_acknowledged():
+def test_sends_and_acknowledgements_stay_within_their_limits():
     end = SendingEnd(CHANNEL)
     end.put(ITEMS[:3])
     end.put(ITEMS[3:5])

@@ -40,7 +40,7 @@ def row(at: int, token: str, **more: Any) -> dict[str, Any]:
         "1-a-b",
     ],
 )
-def test_what_is_no_cursor_is_none(text: Any):
+def test_an_invalid_cursor_parses_as_none(text: Any):
     assert cursor_of(text) is None
 
 
@@ -69,7 +69,7 @@ def test_a_row_that_is_far_too_long_loses_its_longest_parts_and_says_how_much():
     assert (cut["why"], cut["token"], cut["arguments"]) == ("because", "t", "y" * 1000)
 
 
-def test_the_row_that_says_more_counts_whoever_it_is_of():
+def test_the_more_informative_row_wins():
     pages = [
         Page([row(1, "t", standing="claimed")], more=False),
         Page([row(1, "t", standing="under-way")], more=False),
@@ -85,7 +85,7 @@ def test_the_row_that_says_more_counts_whoever_it_is_of():
     assert found == ended
 
 
-def test_rows_without_a_place_are_passed_over():
+def test_rows_without_a_place_are_skipped():
     page = merged([Page([{"token": "x"}, {"cursor": "nonsense"}, row(1, "t")], more=True)], 10)
     assert [each["token"] for each in page.rows] == ["t"]
 

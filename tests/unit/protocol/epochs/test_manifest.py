@@ -161,7 +161,7 @@ def test_a_leaf_is_not_a_node():
 # --- round trips and golden bytes ------------------------------------------------------------------------------------
 
 
-def test_documents_come_back_as_they_were():
+def test_documents_round_trip():
     snapshot = a_snapshot()
     data = encode_local_snapshot(snapshot)
     assert decode_local_snapshot(data, expected=digest(data)) == snapshot
@@ -177,7 +177,7 @@ def test_documents_come_back_as_they_were():
         ("manifest-v1", sign_manifest(a_manifest(), KEYS)),
     ],
 )
-def test_format_1_is_these_bytes_for_ever(name, data):
+def test_format_1_is_these_bytes_forever(name, data):
     """Golden bytes: a change here is a new format version."""
     golden = (DATA / f"{name}.json").read_bytes().removesuffix(b"\n")
     assert data == golden
@@ -250,7 +250,7 @@ def test_a_digest_that_does_not_fit_is_refused_before_decoding(monkeypatch):
     ],
     ids=lambda value: repr(value)[:40] if isinstance(value, bytes) else value.__name__,
 )
-def test_what_is_not_the_document_is_corrupt_and_nothing_else(decode, data):
+def test_any_invalid_document_raises_only_corrupt(decode, data):
     with pytest.raises(ObjectCorrupt):
         decode(data)
 

@@ -79,7 +79,7 @@ def test_an_empty_pack_is_a_pack():
     assert PackReader.from_bytes(data).entries == ()
 
 
-def test_version_1_is_these_bytes_for_ever():
+def test_version_1_is_these_bytes_forever():
     """Golden bytes, read only: another version of zstd may compress differently, but must read this."""
     data = bytes.fromhex((DATA / "pack-v1.hex").read_text())
     reader = PackReader.from_bytes(data)
@@ -235,7 +235,7 @@ def test_every_flipped_bit_is_noticed():
     assert len(index) == 2
 
 
-def test_asking_for_a_chunk_that_is_not_there_names_it():
+def test_asking_for_a_chunk_that_does_not_exist_names_it():
     data, _, _ = packed(b"a")
     with pytest.raises(ObjectCorrupt, match=f"chunk {digest(b'b')} is not in this pack's index of 1 chunks"):
         PackReader.from_bytes(data).chunk(digest(b"b"))
@@ -296,7 +296,7 @@ def test_only_the_indexes_that_were_used_last_are_kept(monkeypatch):
 
 
 @given(st.lists(st.binary(max_size=400), max_size=12))
-def test_whatever_is_packed_comes_back(chunks):
+def test_packed_chunks_round_trip(chunks):
     data, name, index = packed(*chunks)
     assert digest(data) == name
     reader = PackReader.from_bytes(data)
@@ -321,7 +321,7 @@ class CountingSource(pack_module.BytesSource):
         return super().read(offset, length)
 
 
-def test_who_reads_chunk_after_chunk_is_read_ahead_for_and_who_picks_one_gets_no_more_than_that():
+def test_sequential_reads_prefetch_and_single_reads_do_not():
     chunks = [os.urandom(1000) for _ in range(100)]
     data, _, index = packed(*chunks)
     source = CountingSource(data)
@@ -334,7 +334,7 @@ def test_who_reads_chunk_after_chunk_is_read_ahead_for_and_who_picks_one_gets_no
     assert source.reads == [(index[51].offset, 49_000)]
 
 
-def test_reading_ahead_into_what_cannot_be_read_does_not_spoil_what_can():
+def test_a_failed_prefetch_does_not_affect_readable_chunks():
     chunks = [os.urandom(1000) for _ in range(10)]
     data, _, index = packed(*chunks)
     reader = PackReader(CountingSource(data, torn=index[7].offset + 10))

@@ -24,7 +24,7 @@ def test_equal_chunks_of_two_epochs_lie_under_two_keys():
     assert pack_of(1)[1] != pack_of(2)[1]
 
 
-def test_a_reader_with_the_old_index_goes_on(monkeypatch):
+def test_a_reader_with_the_old_index_continues(monkeypatch):
     monkeypatch.setattr("protocol.epochs.packs.READ_AHEAD_BYTES", 100)  # else it holds the whole pack
     data, name, entries = pack_of(1)
     store = MemoryStore("shop")
@@ -38,7 +38,7 @@ def test_a_reader_with_the_old_index_goes_on(monkeypatch):
         reader.read(ChunkRef(entries[0].digest, name, 100))
 
 
-def test_each_flipped_byte_and_each_cut_is_found_and_never_stamped_anew():
+def test_each_flipped_byte_and_each_cut_is_found_and_never_stamped_again():
     data, name, entries = pack_of(1)
     small = repack(data, name, {entries[2].digest})
     assert is_pack(small, name)

@@ -74,7 +74,7 @@ def test_to_take_a_key_again_changes_nothing(store):
     assert there(store) == before
 
 
-def test_a_damaged_manifest_of_this_epoch_makes_way_for_the_tombstone(store):
+def test_a_damaged_manifest_of_this_epoch_is_replaced_by_the_tombstone(store):
     for damage in (b"", OURS[:-3], manifest(started_at=2), manifest(epoch=6)):
         store.replace(KEY, damage)
         assert take(store)
@@ -140,7 +140,7 @@ def test_a_read_that_calls_a_manifest_too_large_costs_none():
     assert MemoryStore.get(wrong, KEY, size_max=MANIFEST_BYTES_MAX) == OURS
 
 
-def test_what_is_larger_than_a_manifest_may_be_makes_way(monkeypatch):
+def test_what_is_larger_than_a_manifest_may_be_is_replaced(monkeypatch):
     import protocol.storage.repair as repair
 
     monkeypatch.setattr(repair, "MANIFEST_BYTES_MAX", 1000)
@@ -150,7 +150,7 @@ def test_what_is_larger_than_a_manifest_may_be_makes_way(monkeypatch):
     assert is_forsaken(store, 7)
 
 
-def test_a_replacement_that_a_store_answers_and_does_not_do_is_no_success():
+def test_a_replacement_that_a_store_answers_and_does_not_do_is_not_a_success():
     class Forgetful(MemoryStore):
         def replace(self, key, data):
             pass
@@ -185,7 +185,7 @@ def test_a_tombstone_is_small_and_a_manifest_that_is_as_small_is_none():
 @pytest.mark.parametrize(
     "data", [b"", b"{}", b"[" * 400, b"\xff", OURS, b'{"format":2}', tombstone("c", 7, "x") + b" "]
 )
-def test_what_is_no_tombstone_is_none(data):
+def test_other_bytes_are_not_read_as_a_tombstone(data):
     assert decode_tombstone(data) is None
 
 
@@ -218,6 +218,6 @@ def test_commands_on_a_store_say_that_there_is_no_such_epoch(store):
     assert [finding.kind for finding in report.findings] == ["missing"]
 
 
-def test_nothing_there_is_not_forsaken(store):
+def test_a_missing_manifest_does_not_count_as_abandoned(store):
     assert not is_forsaken(store, 7)
     assert not is_forsaken(store, 0)

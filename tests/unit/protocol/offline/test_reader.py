@@ -84,7 +84,7 @@ def test_an_agent_as_a_document_is_plain_json(made):
     assert reader.document("shop/x")["fields"] == {"note": {"open": True, "raw": {"hex": "ff"}}}
 
 
-def test_what_is_not_there_is_said_so(made):
+def test_missing_data_is_reported(made):
     reader = reader_of(made)
     for ask in (
         lambda: reader.state("bank/other"),

@@ -55,7 +55,7 @@ def incoming(made, **changes):
 
 
 @pytest.mark.parametrize("kind", ["memory", "file"])
-def test_a_sound_epoch_is_sound_and_everything_was_looked_at(kind, tmp_path):
+def test_a_valid_epoch_passes_with_everything_checked(kind, tmp_path):
     store = MemoryStore("demo") if kind == "memory" else open_store(str(tmp_path), "demo")
     made = made_epoch(store).write()
     report = verified(made)
@@ -89,7 +89,7 @@ def test_a_report_is_a_plain_document(made):
     assert msgspec.json.decode(msgspec.json.encode(msgspec.to_builtins(report)))["ok"] is True
 
 
-def test_without_a_secret_the_signature_is_not_checked_and_that_is_said(made):
+def test_without_a_secret_the_signature_is_not_checked_and_that_is_reported(made):
     report = verify_epoch(made.write().store, 7, None)
     assert report.ok
     assert report.signature == "not checked"
@@ -127,7 +127,7 @@ def test_an_epoch_without_a_manifest_is_missing(made):
 @pytest.mark.parametrize(
     ("data", "kind"), [(b"", "corrupt"), (b"{}", "corrupt"), (b'{"format":9}', "manifest"), (b"[" * 10**5, "corrupt")]
 )
-def test_a_manifest_that_is_none_is_corrupt(made, data, kind):
+def test_an_invalid_manifest_is_corrupt(made, data, kind):
     made.write()
     made.store.replace_for_test(manifest_key(7), data)
     report = verified(made)
@@ -160,7 +160,7 @@ def test_an_unsigned_manifest_is_a_finding_where_a_secret_was_given(made):
     assert report.signature == "missing"
 
 
-def test_a_manifest_of_another_epoch_under_this_key_is_named(made):
+def test_a_manifest_of_another_epoch_under_this_key_is_reported(made):
     """Replayed from an older epoch: the signature verifies, the number does not."""
     made.write()
     made.store.put(manifest_key(8), made.data)
@@ -176,7 +176,7 @@ def test_a_manifest_of_another_cluster_is_foreign(made):
     assert ("demo", "other") in {(finding.expected, finding.found) for finding in report.findings}
 
 
-def test_a_wrong_merkle_root_is_named(made):
+def test_a_wrong_merkle_root_is_reported(made):
     made.write()
     document = msgspec.json.decode(made.data) | {"merkle_root": digest(b"x"), "signature": ""}
     unsigned = canonical_json(document)
@@ -187,13 +187,13 @@ def test_a_wrong_merkle_root_is_named(made):
 
 
 @pytest.mark.parametrize("data", [b"nothing", b"\xff", b"[1]"])
-def test_a_damaged_format_document_is_named(made, data):
+def test_a_damaged_format_document_is_reported(made, data):
     made.write()
     made.store.replace_for_test("format.json", data)
     assert only(verified(made)).key == "format.json"
 
 
-def test_a_missing_format_document_is_named(made):
+def test_a_missing_format_document_is_reported(made):
     made.write()
     made.store.delete("format.json")
     assert only(verified(made)).kind == "missing"
@@ -264,7 +264,7 @@ def test_a_local_snapshot_of_another_session_is_foreign(made):
     assert kinds(verified(made)) == ["foreign"]
 
 
-def test_agents_that_are_not_where_the_manifest_says_are_named(made):
+def test_agents_that_are_not_where_the_manifest_says_are_reported(made):
     made.write()
     members = (
         msgspec.structs.replace(made.manifest.members[0], agents=("bank/main", "ghost/x")),
@@ -288,7 +288,7 @@ def test_two_members_with_one_agent_are_no_topology(made):
 # --- channels and P1 -------------------------------------------------------------------------------------------------
 
 
-def test_a_row_of_the_channel_table_that_its_ends_did_not_report_is_named(made):
+def test_a_row_of_the_channel_table_that_its_ends_did_not_report_is_reported(made):
     rows = tuple(
         msgspec.structs.replace(row, messages=row.messages + 1) if row.source == "a" else row
         for row in documents.channel_table(made.snapshots)
@@ -299,14 +299,14 @@ def test_a_row_of_the_channel_table_that_its_ends_did_not_report_is_named(made):
     assert "messages 3" in finding.found
 
 
-def test_a_row_that_is_missing_is_named(made):
+def test_a_row_that_is_missing_is_reported(made):
     rows = documents.channel_table(made.snapshots)[:1]
     report = verified(made.write(changes={"channels": rows}))
     assert {"channel-table", "foreign"} <= set(kinds(report))
     assert any(finding.found == "no row" for finding in report.findings)
 
 
-def test_a_row_of_a_stranger_is_named(made):
+def test_a_row_of_a_stranger_is_reported(made):
     rows = documents.channel_table(made.snapshots)
     rows = (*rows, msgspec.structs.replace(rows[0], source="x", target="y"))
     finding = only(verified(made.write(changes={"channels": rows})))
@@ -343,7 +343,7 @@ def test_a_channel_that_was_never_closed_is_incomplete(made):
 # --- packs and chunks ------------------------------------------------------------------------------------------------
 
 
-def test_a_pack_that_is_not_listed_and_one_that_is_not_needed_are_named(made):
+def test_a_pack_that_is_not_listed_and_one_that_is_not_needed_are_reported(made):
     needed = documents.packs_of(made.snapshots.values())
     report = verified(made.write(changes={"packs": needed[:1]}))
     assert (only(report).kind, only(report).key) == ("packs", pack_key(needed[1]))
@@ -409,7 +409,7 @@ def test_a_flipped_bit_anywhere_in_a_pack_is_noticed(made):
         assert any(finding.key == pack_key(name) for finding in report.findings)
 
 
-def test_a_reference_to_a_chunk_that_its_pack_has_not_is_named(made):
+def test_a_reference_to_a_chunk_that_its_pack_has_not_is_reported(made):
     ref = made.snapshots["b"].incoming[0].chunks[0]
     report = incoming(made, chunks=(ChunkRef(digest(b"no such"), ref.pack, 5),))
     finding = only(report)
@@ -425,14 +425,14 @@ def test_recorded_items_are_counted_again(made):
     assert (finding.kind, finding.channel, finding.expected, finding.found) == ("content", "a->b", "3", "2")
 
 
-def test_recorded_bytes_that_are_no_items_are_named(made):
+def test_recorded_bytes_that_are_no_items_are_reported(made):
     refs = made.pack(b"garbage")
     finding = only(incoming(made, chunks=refs))
     assert (finding.kind, finding.channel) == ("content", "a->b")
     assert "recorded items" in finding.detail
 
 
-def test_a_recorded_message_with_a_hostile_agent_is_named(made):
+def test_a_recorded_message_with_a_hostile_agent_is_reported(made):
     items = [encode_message_item(msgspec.msgpack.encode(envelope(n, target="../../x"))) for n in (4, 5, 6)]
     report = incoming(made, chunks=made.pack(b"".join(items)), messages=3)
     assert "'../../x' is not allowed" in only(report).detail
@@ -492,7 +492,7 @@ def test_a_recording_from_before_a_stream_was_resumed_is_hashed_from_there(made)
         ({"mailbox": (), "mailbox_count": 0}, "bank/main was in a turn, but its mailbox is empty"),
     ],
 )
-def test_counts_of_an_agent_that_do_not_fit_are_named(made, change, place):
+def test_counts_of_an_agent_that_do_not_fit_are_reported(made, change, place):
     first, second = made.snapshots["a"].agents
     finding = only(changed(made, "a", agents=(msgspec.structs.replace(first, **change), second)))
     assert (finding.kind, finding.participant) == ("content", "a")
@@ -506,7 +506,7 @@ def test_messages_that_nobody_hosts_are_counted_again(made):
 
 
 @pytest.mark.parametrize("shape", ["keyed", "value"])
-def test_a_value_that_cannot_be_decoded_is_named(made, shape):
+def test_a_value_that_cannot_be_decoded_is_reported(made, shape):
     refs = made.pack(b"\xc1 no msgpack")
     field = FieldRef(name="f", shape=shape, segments=(refs,))
     finding = only(changed(made, "b", agents=(AgentSnapshot(id="shop/x", fields=(field,)),)))
@@ -514,7 +514,7 @@ def test_a_value_that_cannot_be_decoded_is_named(made, shape):
     assert "field f of shop/x" in finding.detail
 
 
-def test_a_mailbox_and_timers_that_cannot_be_decoded_are_named(made):
+def test_a_mailbox_and_timers_that_cannot_be_decoded_are_reported(made):
     refs = made.pack(b"\xc1")
     report = changed(
         made, "b", agents=(AgentSnapshot(id="shop/x", mailbox=refs, mailbox_count=1, timers=refs, timers_count=1),)
@@ -525,7 +525,7 @@ def test_a_mailbox_and_timers_that_cannot_be_decoded_are_named(made):
     ]
 
 
-def test_a_value_that_is_nothing_is_a_value(made):
+def test_none_is_a_valid_value(made):
     refs = made.pack(b"\xc0")
     field = FieldRef(name="f", shape="value", segments=(refs,))
     assert changed(made, "b", agents=(AgentSnapshot(id="shop/x", fields=(field,)),)).ok

@@ -63,12 +63,12 @@ def test_a_name_means_an_agent_together_with_its_incarnation(agent, incarnation,
     assert NAMED.called(agent, incarnation) == called
 
 
-def test_where_nobody_was_renamed_everybody_is_called_as_ever():
+def test_names_are_unchanged_without_renames():
     assert LINE.called("w/a", 2) == "w/a"
     assert LINE.first_name("w/a") == "w/a"
 
 
-def test_an_agent_s_work_is_told_by_its_first_name():
+def test_an_agents_work_is_identified_by_its_original_name():
     assert NAMED.first_name("w/n") == "w/b"
     assert NAMED.first_name("w/a") == "w/a"
 

@@ -28,7 +28,7 @@ def test_an_agent_that_comes_back_has_been_elsewhere_since_an_epoch_from_before(
     assert elsewhere(stays, ("w/b",), "b", 0) == {}
 
 
-def test_whoever_has_moved_once_is_followed_also_where_it_stays():
+def test_a_participant_that_has_moved_once_is_followed_also_where_it_stays():
     at_a, at_b = {"w/a": "a"}, {"w/a": "b"}
     stays = through(at_a, at_b, at_b, at_b, at_a, at_a)
     assert stays == {"w/a": {"a": 5, "b": 4}}

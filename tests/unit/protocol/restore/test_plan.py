@@ -96,7 +96,7 @@ def test_fields_of_the_same_version_must_keep_their_names_and_shapes(manifest):
     assert "field a was saved as value with msgpack, its class says value with cloudpickle" in other.reason
 
 
-def test_messages_that_wait_and_that_nobody_handles_any_more_are_named(manifest):
+def test_messages_that_wait_and_that_nobody_handles_any_more_are_reported(manifest):
     saved = SavedAgent(
         id="x/1", participant="p", messages=(("cleancut.start", 1, 1), ("order", 1, 3), ("order", 2, 1), ("pay", 1, 2))
     )
@@ -116,7 +116,7 @@ def test_a_class_takes_agents_of_the_kinds_that_it_had_before(manifest):
     assert fates(plan)["old/1"] == "matched"
 
 
-def test_who_is_here_decides_and_kinds_that_are_taken_from_others(manifest):
+def test_a_participant_that_is_here_decides_and_kinds_that_are_taken_from_others(manifest):
     saved = [SavedAgent(id="x/1", participant="p"), SavedAgent(id="x/2", participant="p")]
     code = [AgentCode(kind="x")]
     here = {"x/1": "p1", "x/9": "p1"}
@@ -126,7 +126,7 @@ def test_who_is_here_decides_and_kinds_that_are_taken_from_others(manifest):
     assert (found["x/1"], found["x/2"]) == ("matched", "matched")
 
 
-def test_what_reached_the_world_after_the_epoch_is_counted_and_listed_within_a_bound(manifest):
+def test_effects_after_the_epoch_are_counted_and_listed_within_a_bound(manifest):
     many = [Outside(kind="output", place="s", agent="x/1", token=str(number)) for number in range(LISTED_MAX + 5)]
     asked = []
 
@@ -140,7 +140,7 @@ def test_what_reached_the_world_after_the_epoch_is_counted_and_listed_within_a_b
     assert plan_of(manifest).outputs_after is None
 
 
-def test_many_problems_are_said_in_one_sentence(manifest):
+def test_many_problems_are_reported_in_one_sentence(manifest):
     saved = [SavedAgent(id=f"x/{number}", participant="p", state_version=9) for number in range(9)]
     plan = plan_of(manifest, saved, [AgentCode(kind="x")], takes=["x"])
     assert len(plan.problems(allow_unclaimed=True)) == 9

@@ -114,7 +114,7 @@ def test_first_marker_records_state_before_sending_markers_before_anything_else(
     )
 
 
-def test_start_order_records_and_sends_markers_and_leaves_all_channels_open():
+def test_start_command_records_and_sends_markers_and_leaves_all_channels_open():
     q = Q()
     assert kinds(q.start(1)) == ["RecordState", "SendMarkers"]
     assert q.machine.open_channels(Epoch(1)) == (C1, C2, C3)
@@ -317,7 +317,7 @@ def test_several_starts_of_one_epoch_cross():
     assert world.violation(1) is None
 
 
-def test_start_order_that_arrives_after_a_marker_is_a_no_op():
+def test_start_command_that_arrives_after_a_marker_is_a_no_op():
     q = Q()
     q.marker(C1, 1)
     before = q.machine.open_channels(Epoch(1))
@@ -329,7 +329,7 @@ def test_start_order_that_arrives_after_a_marker_is_a_no_op():
     assert q.count("orders_repeated") == 2
 
 
-def test_start_order_for_an_ended_epoch_is_refused():
+def test_start_command_for_an_ended_epoch_is_refused():
     q = Q()
     q.abort(4, ended_through=4)
     assert q.start(3) == ()
@@ -340,7 +340,7 @@ def test_start_order_for_an_ended_epoch_is_refused():
     assert kinds(q.start(5))[0] == "RecordState"
 
 
-def test_cut_that_never_was_is_accepted():
+def test_a_consistent_cut_that_never_occurred_is_accepted():
     """The example of the paper's section 4: the recorded state occurred at no instant of the run."""
     world = World({"p": 1, "q": 0}, [channel("p", "q"), channel("q", "p")])
     world.start("p", 1)  # p has the token
@@ -460,7 +460,7 @@ def test_final_snapshot_while_one_runs_leaves_one_whole_epoch():
 # --- ends and new streams -------------------------------------------------------------------------------------------
 
 
-def test_orderly_end_of_a_channel_is_its_marker_for_every_open_epoch():
+def test_graceful_close_of_a_channel_is_its_marker_for_every_open_epoch():
     q = Q(incoming=(C1, C2))
     q.marker(C1, 1)
     q.start(2)
@@ -625,7 +625,7 @@ def test_order_of_an_epoch_older_than_all_open_ones_is_refused_at_the_bound():
     assert q.machine.open_epochs == (5,)
 
 
-def test_what_is_no_event_is_refused():
+def test_an_invalid_event_is_refused():
     with pytest.raises(AssertionError):
         Q().machine.step(object(), NOW)
 

@@ -63,7 +63,7 @@ def test_good_channel_passes():
         ({}, {"messages": 4}, "incomplete", None),
     ],
 )
-def test_each_fault_of_a_channel_is_named(outgoing: dict, incoming: dict, kind: str, number: int | None):
+def test_each_fault_of_a_channel_is_reported(outgoing: dict, incoming: dict, kind: str, number: int | None):
     found = check_channel(C, msgspec.structs.replace(OUT, **outgoing), msgspec.structs.replace(IN, **incoming))
     assert found is not None
     assert (found.kind, found.number, found.channel) == (kind, number, C)
@@ -79,7 +79,7 @@ def test_missing_ends_are_incomplete_and_say_whose():
     assert "b never closed it" in no_receiver.detail
 
 
-def test_missing_participant_is_named():
+def test_missing_participant_is_reported():
     world, snapshots = good()
     del snapshots[ParticipantId("b")]
     found = check_cut(world.topology, snapshots)
@@ -91,7 +91,7 @@ def test_missing_participant_is_named():
     ]
 
 
-def test_stranger_is_foreign():
+def test_a_report_from_a_non_member_is_foreign():
     world, snapshots = good()
     snapshots[ParticipantId("z")] = snapshots[ParticipantId("a")]
     found = check_cut(world.topology, snapshots)
@@ -128,7 +128,7 @@ def test_report_of_another_cut_is_foreign(fields: dict[str, Any]):
     ],
     ids=["to a participant without channel", "from one", "to itself", "twice"],
 )
-def test_channel_that_is_not_there_is_foreign(fields: dict[str, Any]):
+def test_channel_that_does_not_exist_is_foreign(fields: dict[str, Any]):
     world, snapshots = good()
     found = check_cut(world.topology, changed(snapshots, "b", **fields))
     assert found is not None

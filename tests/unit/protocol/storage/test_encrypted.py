@@ -75,7 +75,7 @@ def test_puts_are_create_only_also_across_a_rotation(store, keyring):
             store.put(KEY, other)
 
 
-def test_damage_is_found_is_not_encrypted_anew_and_is_repaired_by_the_next_put(store, keyring):
+def test_damage_is_found_is_not_encrypted_again_and_is_repaired_by_the_next_put(store, keyring):
     store.put(KEY, DATA)
     store.put("packs/aa/other", DATA)
     whole = store.inner.get(KEY, size_max=ALL)
@@ -90,7 +90,7 @@ def test_damage_is_found_is_not_encrypted_anew_and_is_repaired_by_the_next_put(s
     assert encrypt_store(store.inner, keyring).damaged == [KEY]
 
 
-def test_a_missing_key_is_no_damage_and_heals_when_the_keyring_comes(store, keyring, tmp_path):
+def test_a_missing_key_is_not_damage_and_heals_when_the_keyring_comes(store, keyring, tmp_path):
     store.put(KEY, DATA)
     elsewhere = tmp_path / "elsewhere"
     elsewhere.touch(0o600)

@@ -258,7 +258,7 @@ def test_a_failed_fsync_is_final_for_its_file(tmp_path, store):
     assert next(call[1] for call in system.calls if call[0] == "create_file") != first
 
 
-def test_a_failed_fsync_of_the_folder_is_indefinite_and_the_next_put_writes_anew(tmp_path, store):
+def test_a_failed_fsync_of_the_folder_is_indefinite_and_the_next_put_writes_again(tmp_path, store):
     (tmp_path / "demo" / "epochs").mkdir()
     system = Scripted()
     broken = FilesystemStore(tmp_path, "demo", system=system)
@@ -290,7 +290,7 @@ def test_a_doubtful_object_is_not_replaced_by_other_bytes(tmp_path, store):
     assert store.get("epochs/1", size_max=1000) == DATA
 
 
-def test_what_is_already_there_is_made_durable_before_it_is_said(tmp_path, store):
+def test_an_existing_object_is_synced_before_it_is_reported(tmp_path, store):
     store.put("epochs/1", DATA)
     system = Scripted()
     again = FilesystemStore(tmp_path, "demo", system=system)
@@ -299,7 +299,7 @@ def test_what_is_already_there_is_made_durable_before_it_is_said(tmp_path, store
     assert [call[0] for call in system.calls][-5:] == ["read", "sync", "create_file", "unlink", "sync"]
 
 
-def test_an_existing_file_that_cannot_be_synced_is_written_anew_by_the_next_put(tmp_path, store):
+def test_an_existing_file_that_cannot_be_synced_is_rewritten_by_the_next_put(tmp_path, store):
     store.put("epochs/1", DATA)
     system = Scripted(failing(errno.EIO), at="sync")
     again = FilesystemStore(tmp_path, "demo", system=system)
@@ -519,7 +519,7 @@ def test_a_url_that_names_no_store_is_refused(url, says):
     assert caught.value.setting == "store"
 
 
-def test_a_missing_root_is_refused_with_what_to_do(tmp_path):
+def test_a_missing_root_is_refused_with_the_remedy(tmp_path):
     with pytest.raises(ConfigError, match=r"no such folder; create it \(mkdir -p .*nothing\) or mount it"):
         open_store(str(tmp_path / "nothing"), "demo")
 

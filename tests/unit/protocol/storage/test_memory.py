@@ -10,7 +10,7 @@ from protocol.storage import open_store
 from protocol.storage.memory import MemoryStore
 
 
-def test_a_failure_that_was_ordered_comes_once_and_stores_nothing():
+def test_an_injected_failure_fires_once_and_stores_nothing():
     store = MemoryStore("demo")
     store.fail_next_put(StoreError("put", "a", "no room", errno_name="ENOSPC"))
     with pytest.raises(StoreError, match="ENOSPC"):

@@ -33,7 +33,7 @@ def store() -> MemoryStore:
 
 @pytest.mark.parametrize("name", [pack_key, snapshot_key])
 @pytest.mark.parametrize("damage", [b"", DATA[:-1], flipped(DATA, 3), b"x" * MIB])
-def test_a_damaged_object_makes_way_for_the_right_one(store, name, damage):
+def test_a_damaged_object_is_replaced_by_the_right_one(store, name, damage):
     key = name(digest(DATA))
     store.replace_for_test(key, damage)
     put_content(store, key, DATA)
@@ -41,7 +41,7 @@ def test_a_damaged_object_makes_way_for_the_right_one(store, name, damage):
 
 
 @pytest.mark.parametrize("put", [put_content, put_manifest])
-def test_at_no_moment_of_a_repair_is_there_nothing(store, put):
+def test_an_object_is_never_absent_during_a_repair(store, put):
     """Somebody else may have mended it, and committed an epoch that names it, an instant before."""
     right = DATA if put is put_content else manifest()
     key = pack_key(digest(right)) if put is put_content else manifest_key(7)
@@ -62,7 +62,7 @@ def test_at_no_moment_of_a_repair_is_there_nothing(store, put):
 
 
 @pytest.mark.parametrize("put", [put_content, put_manifest])
-def test_a_repair_that_comes_to_nothing_is_to_be_tried_again_and_is_no_success(put):
+def test_a_repair_that_comes_to_nothing_is_to_be_tried_again_and_is_not_a_success(put):
     """A store that answers and does nothing, or whose next object is damaged as well.
 
     No refusal: the key is nobody else's.
@@ -87,7 +87,7 @@ def test_a_repair_that_comes_to_nothing_is_to_be_tried_again_and_is_no_success(p
     assert bad.get(key, size_max=MIB) == right
 
 
-def test_wrong_bytes_never_take_the_place_of_damaged_ones(store):
+def test_wrong_bytes_never_replace_damaged_ones(store):
     key = pack_key(digest(DATA))
     store.replace_for_test(key, b"damaged")
     with pytest.raises(ObjectConflict):
@@ -95,7 +95,7 @@ def test_wrong_bytes_never_take_the_place_of_damaged_ones(store):
     assert store.get(key, size_max=100) == b"damaged"
 
 
-def test_an_object_that_is_what_its_name_says_is_never_removed(store):
+def test_an_object_that_matches_its_digest_is_never_removed(store):
     """Whoever comes with other bytes for this name has a bug, and not the store."""
     key = pack_key(digest(DATA))
     store.put(key, DATA)
@@ -112,7 +112,7 @@ def test_what_is_there_already_is_not_written_again(store):
 
 
 @pytest.mark.parametrize("bit", range(8))
-def test_a_manifest_with_one_flipped_bit_makes_way_for_the_sealed_one(store, bit):
+def test_a_manifest_with_one_flipped_bit_is_replaced_by_the_sealed_one(store, bit):
     """Wherever it is, the names of agents included, which no Merkle root covers; but for the format, since a later
     build's is left to that build.
     """
@@ -131,7 +131,7 @@ def test_a_manifest_with_one_flipped_bit_makes_way_for_the_sealed_one(store, bit
     assert kept == ([] if flipped(b"1", 0, bit) not in (b"0", b"3", b"5", b"9") else [version])
 
 
-def test_an_older_epochs_manifest_under_this_key_makes_way(store):
+def test_an_older_epochs_manifest_under_this_key_is_replaced(store):
     key = manifest_key(7)
     store.replace_for_test(key, manifest(epoch=6))
     put_manifest(store, key, manifest())

@@ -72,14 +72,14 @@ def test_loopback_in_any_spelling_is_allowed(host):
         "local.frozen=exit; local.frozen=exit",
     ],
 )
-def test_what_is_no_setting_is_refused_with_the_reason_and_nothing_is_armed(text):
+def test_an_invalid_setting_is_refused_with_the_reason_and_nothing_is_armed(text):
     with pytest.raises(ConfigError) as raised:
         arm(text)
     assert raised.value.setting == VARIABLE
     assert not armed()
 
 
-def test_an_error_is_the_systems_at_a_point_and_the_stores_beside_a_store(capfd):
+def test_an_injected_error_is_an_os_error_or_a_store_error_by_location(capfd):
     arm("journal.before_sync=error:EIO; pack.before_put=error:ENOSPC@2")
     with pytest.raises(OSError, match="Input/output error") as raised:
         fp("journal.before_sync")
@@ -105,7 +105,7 @@ def test_a_sleep_takes_its_time_and_says_so(capfd):
     assert capfd.readouterr().err.count("failpoint snapshot.before_put: sleep:30") == 1
 
 
-def test_a_ticket_lets_one_pass_act_when_the_test_wants_it(tmp_path):
+def test_a_ticket_triggers_a_failpoint_once(tmp_path):
     ticket = tmp_path / "now"
     arm(f"journal.after_sync=error:EIO?{ticket}")
     fp("journal.after_sync")
@@ -116,7 +116,7 @@ def test_a_ticket_lets_one_pass_act_when_the_test_wants_it(tmp_path):
     fp("journal.after_sync")
 
 
-def test_a_second_participant_of_the_process_arms_nothing_anew():
+def test_a_second_participant_of_the_process_arms_nothing_again():
     arm("local.frozen=error:EIO@2")
     fp("local.frozen")
     arm("local.frozen=error:EIO@2")

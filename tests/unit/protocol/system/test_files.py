@@ -72,7 +72,7 @@ def test_append_never_creates_its_file(tmp_path):
     assert not list(tmp_path.iterdir())
 
 
-def test_appending_goes_on_in_the_new_file_after_a_replacement(tmp_path):
+def test_appending_continues_in_the_new_file_after_a_replacement(tmp_path):
     files = FolderFiles(tmp_path)
     files.create("journal", b"")
     files.append("journal", b"old")

@@ -19,7 +19,7 @@ def compared(root, old, new, **options):
     )
 
 
-def test_each_kind_of_change_is_told_as_text(tmp_path):
+def test_each_kind_of_change_is_reported_as_text(tmp_path):
     old = {"a": b"1\n2\n", "b": b"\0", "c": b"x", "d": b"", "f": FOLDER, "same/a": b"1"}
     new = {"a": b"1\n\x1b[2J\xff\xc3\xa9", "b": b"\0\1", "c": ("executable", b"x"), "d/\n": ("link", b"a"), "e": FOLDER}
     new |= {"f/large": bytes(DIFF_FILE_BYTES_MAX + 1), "same/a": b"1"}

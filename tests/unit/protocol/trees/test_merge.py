@@ -20,7 +20,7 @@ CASES = {
 
 
 @pytest.mark.parametrize("case", CASES.values(), ids=CASES)
-def test_only_what_has_changed_is_changed_and_conflicts_are_named(tmp_path, case):
+def test_only_what_has_changed_is_changed_and_conflicts_are_reported(tmp_path, case):
     *folders, conflicts = case
     blobs = Blobs()
     for at, files in enumerate(folders):

@@ -106,7 +106,7 @@ def test_the_audit_begins_at_a_time_that_it_has_printed(ask, api):
     assert api.asked[-1].query["since"] == "1772373600000"
 
 
-def test_a_month_is_not_taken_for_a_minute_in_silence(caplog):
+def test_a_month_is_not_taken_for_a_minute_silently(caplog):
     assert in_words(read_time("--at", "3M ago", NOW)) == "2026-03-29 11:57:00 CEST"
     assert "'3M' is read as minutes" in caplog.text
 

@@ -58,7 +58,7 @@ def test_without_secret_and_token_no_token_is_sent() -> None:
 
 
 @pytest.mark.parametrize("content", ["", "two words", "line\r\nInjected: yes", "ümlaut", "x" * 5000])
-def test_what_cannot_be_a_token_is_refused_without_being_shown(tmp_path: Path, content: str) -> None:
+def test_an_invalid_token_is_refused_without_being_printed(tmp_path: Path, content: str) -> None:
     path = tmp_path / "token"
     path.write_text(content)
     path.chmod(0o600)
@@ -92,7 +92,7 @@ def test_a_token_that_others_can_read_is_refused(tmp_path: Path) -> None:
         "c 1:1",
     ],
 )
-def test_what_is_not_an_address_is_named(text: str) -> None:
+def test_an_invalid_address_is_reported(text: str) -> None:
     with pytest.raises(ConfigError, match="is not host:port"):
         parse_places("--coordinators", text)
 
@@ -114,7 +114,7 @@ def test_an_address_with_escape_codes_is_shown_escaped() -> None:
         ('{"store": 7}', "store must be a text"),
     ],
 )
-def test_a_damaged_description_is_named(tmp_path: Path, content: str, problem: str) -> None:
+def test_a_damaged_description_is_reported(tmp_path: Path, content: str, problem: str) -> None:
     (tmp_path / "cleancut.json").write_text(content)
     with pytest.raises(ConfigError, match=problem):
         read_description("--dir", tmp_path)
@@ -127,7 +127,7 @@ def test_a_folder_without_description_says_which_folder_is_meant(cli: Cli, tmp_p
     assert "demo" in ended.err
 
 
-def test_a_folder_that_the_environment_names_is_told_as_such(
+def test_a_folder_that_the_environment_names_is_reported_as_such(
     cli: Cli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("CLEANCUT_DIR", str(tmp_path / "gone"))

@@ -12,7 +12,7 @@ from protocol import errors
 
 
 @given(st.text())
-def test_nothing_that_a_terminal_obeys_passes(text: str) -> None:
+def test_terminal_control_sequences_are_escaped(text: str) -> None:
     shown = safe(text)
     assert shown.isprintable(), ascii(shown)
 
@@ -53,7 +53,7 @@ def test_a_long_text_is_cut_with_its_length() -> None:
         (None, ""),
     ],
 )
-def test_sizes(count: object, shown: str) -> None:
+def test_sizes_are_formatted(count: object, shown: str) -> None:
     assert size(count) == shown
 
 
@@ -72,7 +72,7 @@ def test_sizes(count: object, shown: str) -> None:
         (None, ""),
     ],
 )
-def test_durations(milliseconds: object, shown: str) -> None:
+def test_durations_are_formatted(milliseconds: object, shown: str) -> None:
     assert span(milliseconds) == shown
 
 
@@ -116,7 +116,7 @@ def test_every_error_of_the_tree_has_an_exit_code(kind: type[errors.SnapshotErro
     ],
     ids=lambda value: type(value).__name__,
 )
-def test_what_an_error_ends_with(error: errors.SnapshotError | OSError, exit_code: Exit) -> None:
+def test_errors_map_to_exit_codes(error: errors.SnapshotError | OSError, exit_code: Exit) -> None:
     assert as_failure(error).exit is exit_code
 
 
@@ -135,7 +135,7 @@ def test_what_an_error_ends_with(error: errors.SnapshotError | OSError, exit_cod
         (503, "store-failed", Exit.FAILED),
     ],
 )
-def test_what_an_answer_of_the_api_ends_with(status: int, code: str, exit_code: Exit) -> None:
+def test_api_responses_map_to_exit_codes(status: int, code: str, exit_code: Exit) -> None:
     assert from_http(status, code, "m", "h").exit is exit_code
 
 

@@ -25,7 +25,7 @@ def client(*addresses: str, token: str | None = None, timeout: float = 5.0) -> C
     return Client(parse_places("test", ",".join(addresses)), lambda _writes: token, timeout=timeout)
 
 
-def test_nobody_answers_names_every_coordinator_and_the_reason() -> None:
+def test_a_connection_failure_lists_every_coordinator_and_its_error() -> None:
     first, second = closed_port(), closed_port()
     with pytest.raises(Failure) as raised:
         client(f"127.0.0.1:{first}", f"127.0.0.1:{second}").get("status")
@@ -54,7 +54,7 @@ def test_the_next_coordinator_is_asked_when_one_does_not_answer(api: FakeApi) ->
     assert client(f"127.0.0.1:{closed_port()}", api.address).get("status") == {"cluster": "shop"}
 
 
-def test_who_answered_last_is_asked_first_from_then_on(api: FakeApi) -> None:
+def test_the_last_responsive_coordinator_is_tried_first(api: FakeApi) -> None:
     api.on("GET", "/v1/status", {})
     asking = client(f"127.0.0.1:{closed_port()}", api.address)
     asking.get("status")
@@ -68,7 +68,7 @@ def test_an_election_is_waited_for(api: FakeApi, second_api: FakeApi) -> None:
     assert client(api.address, second_api.address).get("status") == {"leader": "c2"}
 
 
-def test_an_election_that_does_not_end_is_unreachable_in_the_apis_words(api: FakeApi) -> None:
+def test_an_endless_election_is_reported_as_unreachable_with_the_api_message(api: FakeApi) -> None:
     api.refuse("GET", "/v1/status", 503, "no-leader", "no coordinator leads at the moment")
     with pytest.raises(Failure) as raised:
         client(api.address, timeout=0.5).get("status")
@@ -87,14 +87,14 @@ def test_a_write_that_must_not_be_repeated_is_not_asked_again_after_it_left(api:
     assert second_api.asked == []
 
 
-def test_a_write_that_must_not_be_repeated_goes_on_where_nothing_was_done(api: FakeApi, second_api: FakeApi) -> None:
+def test_a_write_that_must_not_be_repeated_continues_where_nothing_was_done(api: FakeApi, second_api: FakeApi) -> None:
     api.refuse("POST", "/v1/epochs", 503, "no-leader", "no coordinator leads")
     second_api.on("POST", "/v1/epochs", {"epoch": 2})
     addresses = (f"127.0.0.1:{closed_port()}", api.address, second_api.address)
     assert client(*addresses).call("POST", "epochs", body={}, repeatable=False) == {"epoch": 2}
 
 
-def test_a_write_of_unknown_outcome_is_told_as_such(api: FakeApi, second_api: FakeApi) -> None:
+def test_a_write_of_unknown_outcome_is_reported_as_such(api: FakeApi, second_api: FakeApi) -> None:
     api.refuse("POST", "/v1/epochs", 503, "unknown-outcome", "it may have happened")
     with pytest.raises(Failure) as raised:
         client(api.address, second_api.address).call("POST", "epochs", body={}, repeatable=False)
@@ -146,7 +146,7 @@ def test_an_answer_that_is_not_json_is_not_a_coordinators(api: FakeApi) -> None:
     assert raised.value.exit is Exit.FAILED
 
 
-def test_an_error_page_of_something_else_is_told_by_its_status(api: FakeApi) -> None:
+def test_an_error_page_of_something_else_is_reported_by_its_status(api: FakeApi) -> None:
     api.on("GET", "/v1/status", Answer(status=404, raw=b"<html>nginx"))
     with pytest.raises(Failure, match="HTTP status 404") as raised:
         client(api.address).get("status")
@@ -192,7 +192,7 @@ def test_segments_of_the_path_are_quoted(api: FakeApi) -> None:
         ("c1:7400,c1:7400", (ApiAddress(host="c1", port=7400),)),
     ],
 )
-def test_addresses_as_people_write_them(text: str, places: tuple[ApiAddress, ...]) -> None:
+def test_common_address_formats_are_accepted(text: str, places: tuple[ApiAddress, ...]) -> None:
     assert parse_places("--coordinators", text) == places
 
 
@@ -224,7 +224,7 @@ def test_a_strict_read_fails_without_a_quorum(api: FakeApi) -> None:
     assert (raised.value.exit, raised.value.code) == (Exit.UNREACHABLE, "no-quorum")
 
 
-def test_a_coordinator_that_is_not_ready_is_passed_over(api: FakeApi, second_api: FakeApi) -> None:
+def test_a_coordinator_that_is_not_ready_is_skipped(api: FakeApi, second_api: FakeApi) -> None:
     for path in ("/v1/epochs", "/v1/events"):
         api.refuse("GET", path, 503, "not-ready", "this coordinator has just started")
     second_api.on("GET", "/v1/epochs", {"epochs": []})

@@ -18,7 +18,7 @@ def made(tmp_path: Path) -> Made:
     return make_store(tmp_path)
 
 
-def test_an_epoch_that_the_store_does_not_have_is_exit_3_and_says_what_it_has(cli: Cli, made: Made) -> None:
+def test_an_epoch_that_the_store_does_not_have_exits_with_3_and_says_what_it_has(cli: Cli, made: Made) -> None:
     for command in (("epoch", "verify", "7"), ("epoch", "state", "7"), ("epoch", "state", "7", "buyer/main")):
         ended = cli(*command, "--store", made.folder / "store")
         assert ended.code == 3
@@ -26,7 +26,7 @@ def test_an_epoch_that_the_store_does_not_have_is_exit_3_and_says_what_it_has(cl
         assert "from 3 to 3" in ended.err
 
 
-def test_a_cut_that_is_not_consistent_is_exit_4_and_names_the_channel(cli: Cli, tmp_path: Path) -> None:
+def test_a_cut_that_is_not_consistent_exits_with_4_and_names_the_channel(cli: Cli, tmp_path: Path) -> None:
     """p1 says that it had sent nothing before its cut; p2 recorded a message: an orphan."""
     made = make_store(tmp_path, claim_sent=0)
     ended = cli(*VERIFY, "3", "--store", made.folder / "store", "--secret-file", made.secret_file)
@@ -39,7 +39,7 @@ def test_a_cut_that_is_not_consistent_is_exit_4_and_names_the_channel(cli: Cli, 
     assert {finding["channel"] for finding in as_json.document["findings"]} == {"p1->p2"}
 
 
-def test_a_flipped_bit_in_a_pack_is_exit_4(cli: Cli, made: Made) -> None:
+def test_a_flipped_bit_in_a_pack_exits_with_4(cli: Cli, made: Made) -> None:
     path = made.file(pack_key(made.pack))
     data = bytearray(path.read_bytes())
     data[len(data) // 3] ^= 1
@@ -49,14 +49,14 @@ def test_a_flipped_bit_in_a_pack_is_exit_4(cli: Cli, made: Made) -> None:
     assert cli(*VERIFY, "3", "--store", made.folder / "store", "--shallow").code == 0, "only deep checks read packs"
 
 
-def test_a_pack_that_is_missing_is_exit_4(cli: Cli, made: Made) -> None:
+def test_a_pack_that_is_missing_exits_with_4(cli: Cli, made: Made) -> None:
     made.file(pack_key(made.pack)).unlink()
     ended = cli(*VERIFY, "latest", "--store", made.folder / "store")
     assert ended.code == 4
     assert made.pack[3:20] in ended.out
 
 
-def test_a_manifest_signed_with_another_secret_is_exit_4_and_state_is_not_shown(cli: Cli, made: Made) -> None:
+def test_a_manifest_signed_with_another_secret_exits_with_4_and_state_is_not_shown(cli: Cli, made: Made) -> None:
     made.secret_file.write_text("ab" * 16 + "cd" * 16)
     options = ("--store", made.folder / "store", "--secret-file", made.secret_file)
     assert cli(*VERIFY, "3", *options).code == 4
@@ -65,7 +65,7 @@ def test_a_manifest_signed_with_another_secret_is_exit_4_and_state_is_not_shown(
     assert "signature" in ended.err
 
 
-def test_a_damaged_manifest_is_exit_4_not_a_crash(cli: Cli, made: Made) -> None:
+def test_a_damaged_manifest_exits_with_4_not_a_crash(cli: Cli, made: Made) -> None:
     path = made.file(manifest_key(Epoch(3)))
     path.chmod(0o600)
     path.write_bytes(b"{")
@@ -117,7 +117,7 @@ def test_without_the_secret_state_says_that_the_signature_was_not_checked(cli: C
     assert "signature not checked" in ended.err
 
 
-def test_an_agent_that_is_not_in_the_epoch_is_exit_3_with_where_to_look(cli: Cli, made: Made) -> None:
+def test_an_agent_that_is_not_in_the_epoch_exits_with_3_with_where_to_look(cli: Cli, made: Made) -> None:
     ended = cli("epoch", "state", "3", "buyer/nobody", "--store", made.folder / "store")
     assert ended.code == 3
     assert "buyer/nobody" in ended.err
@@ -147,7 +147,7 @@ def test_the_only_cluster_of_a_store_need_not_be_named_but_one_of_several_must(c
         (("--offline",), "no store is named"),
     ],
 )
-def test_a_store_that_cannot_be_meant_is_exit_2(cli: Cli, made: Made, options: tuple[str, ...], problem: str) -> None:
+def test_an_invalid_store_exits_with_2(cli: Cli, made: Made, options: tuple[str, ...], problem: str) -> None:
     (made.folder / "empty").mkdir()
     filled = [each.format(store=made.folder / "store", empty=made.folder / "empty") for each in options]
     ended = cli(*VERIFY, "3", *filled)
@@ -180,7 +180,7 @@ def test_another_clusters_secret_in_the_environment_does_not_make_a_store_look_f
     assert "verified" in cli(*VERIFY, "3", "--store", made.folder / "store").out
 
 
-def test_a_report_that_says_nothing_does_not_pass_for_sound(cli: Cli, api: FakeApi) -> None:
+def test_an_empty_report_does_not_count_as_valid(cli: Cli, api: FakeApi) -> None:
     api.on("POST", "/v1/epochs/3/verify", {}, {"epoch": 3, "ok": True, "findings": [], "counts": {"chunks": 9}})
     assert cli("--coordinators", api.address, *VERIFY, "3").code == 4
     ended = cli("--coordinators", api.address, *VERIFY, "3", "--shallow")
@@ -188,7 +188,7 @@ def test_a_report_that_says_nothing_does_not_pass_for_sound(cli: Cli, api: FakeA
     assert "chunks" in ended.out
 
 
-def test_online_findings_are_exit_4_in_the_apis_words(cli: Cli, api: FakeApi) -> None:
+def test_online_findings_exit_with_4_in_the_apis_words(cli: Cli, api: FakeApi) -> None:
     finding = {"kind": "lost", "channel": "a->b", "detail": "message 7 is missing", "expected": "9", "found": "8"}
     api.on("POST", "/v1/epochs/3/verify", {"epoch": 3, "ok": False, "findings": [finding, finding]})
     ended = cli("--coordinators", api.address, *VERIFY, "3")

@@ -54,7 +54,7 @@ def test_a_process_that_has_ended_and_was_replaced_is_named_and_no_problem():
         ([-3_600] * 9, False, False),
     ],
 )
-def test_elections_are_told_when_there_are_some_and_are_a_problem_while_many_go_on(seconds_ago, told, frequent):
+def test_elections_are_told_when_there_are_some_and_are_a_problem_while_many_continue(seconds_ago, told, frequent):
     events = [
         {"kind": kind, "at_ms": -1000 * ago} for ago in seconds_ago for kind in ("leader-elected", "epoch-started")
     ]

@@ -24,7 +24,7 @@ def record(name: str, session: int) -> ParticipantRecord:
     return ParticipantRecord(id=name, session=session, boot_id="", state=MEMBER)
 
 
-def test_each_change_is_told_once_and_heartbeats_that_say_the_same_are_no_news():
+def test_each_change_is_reported_once_and_heartbeats_that_say_the_same_are_no_news():
     told: list[tuple[str, str]] = []
     board = WaitingAgents(lambda kind, details: told.append((kind, details["agent"])))
     board.heard("p1", beat(1))
@@ -42,7 +42,7 @@ def test_each_change_is_told_once_and_heartbeats_that_say_the_same_are_no_news()
     assert board.of(1).total == 0
 
 
-def test_one_that_was_only_pushed_off_the_list_is_not_said_to_go_on():
+def test_one_that_was_only_pushed_off_the_list_is_not_said_to_continue():
     told: list[tuple[str, str]] = []
     board = WaitingAgents(lambda kind, details: told.append((kind, details["agent"])))
     board.heard("p1", beat(1, "x"))
@@ -70,7 +70,7 @@ def test_the_status_adds_up_live_participants_only():
     assert board.participant(4) == {"waiting": [], "waiting_count": 0, "questions": 0}
 
 
-def test_what_a_participant_says_is_bounded():
+def test_participant_reports_are_bounded():
     board = WaitingAgents()
     many = waiting(*map(str, range(1_000)))
     for session in range(1, PARTICIPANTS_MAX + 50):

@@ -178,7 +178,7 @@ def test_a_tail_whose_sectors_were_never_written_is_torn():
     assert len(opened(files)) == 6
 
 
-def test_every_flipped_bit_is_found_and_refused_with_what_to_do():
+def test_every_flipped_bit_is_found_and_refused_with_the_remedy():
     """Rot never passes as data, as term or vote, or as a torn tail that may be forgotten."""
     files = disk()
     journal = filled(files, 6)

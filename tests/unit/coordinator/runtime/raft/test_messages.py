@@ -87,7 +87,7 @@ def test_our_own_oversized_frame_is_an_error_here_and_not_at_the_peer():
         encode_frame({"type": "apply_command", "command": bytes(RAFT_FRAME_BYTES_MAX)})
 
 
-def test_hellos_cross_and_nothing_else_is_one():
+def test_hellos_round_trip_and_other_messages_are_not_hellos():
     hello = Hello(version=1, cluster="demo", source="c1", target="c2")
     assert decode_hello(encode_frame(hello)[4:]) == hello
     with pytest.raises(MalformedFrame):

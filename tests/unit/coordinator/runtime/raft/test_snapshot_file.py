@@ -59,7 +59,7 @@ def test_what_is_written_reads_back_and_equal_input_gives_equal_bytes():
     assert encode_snapshot(snapshot, dict(reversed(IDENTITY.items()))) == data
 
 
-def test_every_flipped_bit_and_every_cut_is_found_and_refused_with_what_to_do():
+def test_every_flipped_bit_and_every_cut_is_found_and_refused_with_the_remedy():
     data = encode_snapshot(snapshot_at(9), IDENTITY)
     for byte in range(len(data)):
         rotten = bytearray(data)
@@ -131,7 +131,7 @@ def test_a_missing_snapshot_or_journal_beside_the_other_is_refused():
         align(DurableJournal(fresh, IDENTITY), snapshot_at(9))
 
 
-def test_a_full_disk_costs_no_entries_and_is_tried_again_later(monkeypatch):
+def test_a_full_disk_costs_no_entries_and_is_retried_later(monkeypatch):
     files, now, taken = disk(), [0.0], []
     store = SnapshotStore(files, IDENTITY, take=lambda: taken.append(1) or "[]", restore=print, now=lambda: now[0])
 
@@ -201,7 +201,7 @@ def test_a_snapshot_of_what_is_applied_already_is_ignored_and_answered():
     follower.end()
 
 
-def test_a_snapshot_damaged_under_way_is_dropped_and_the_own_one_stays():
+def test_a_snapshot_damaged_in_progress_is_dropped_and_the_own_one_stays():
     files = disk()
     journal_of(files, 1, 15)
     follower = member(files)
@@ -214,7 +214,7 @@ def test_a_snapshot_damaged_under_way_is_dropped_and_the_own_one_stays():
     follower.end()
 
 
-def test_rot_in_the_own_snapshot_is_found_before_it_is_shipped():
+def test_corruption_in_the_own_snapshot_is_found_before_it_is_shipped():
     files = disk()
     files.put(SNAPSHOT_NAME, encode_snapshot(snapshot_at(9), IDENTITY))
     files.flip_bit(SNAPSHOT_NAME, 40, 2)

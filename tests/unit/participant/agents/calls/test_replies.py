@@ -13,7 +13,7 @@ def answer(number, size=1):
 
 
 @pytest.mark.parametrize(("size", "kept"), [(1, REPLIES_MAX), (MIB, REPLIES_BYTES_MAX // MIB)])
-def test_the_oldest_make_room(size, kept):
+def test_the_oldest_replies_are_evicted(size, kept):
     replies = KeptReplies(answer(number, size) for number in range(2 * kept))
     assert replies.get(answer(kept).request) == answer(kept, size)
     assert replies.get(answer(kept * 9 // 10).request) is None

@@ -16,7 +16,7 @@ def guilty_after(*deaths, cause=CRASHED):
     return sorted(name for name, mark in marks.items() if mark.state == State.GUILTY)
 
 
-def test_a_message_is_guilty_after_the_third_death_and_stays_so():
+def test_a_message_is_marked_poison_after_the_third_crash():
     deaths = [{"bad": OPEN}, {"bad": RUNS}, {"bad": RUNS}]
     assert guilty_after(*deaths[:2]) == []
     assert guilty_after(*deaths) == guilty_after(*deaths, {}, {"other": OPEN}) == ["bad"]
@@ -31,7 +31,7 @@ def test_a_turn_that_waits_is_never_blamed_for_kills_from_outside():
     assert guilty_after({"slow": OPEN}, *[{"slow": WAITS}] * 300) == []
 
 
-def test_nor_is_one_that_some_of_them_happen_to_find_running():
+def test_a_turn_that_runs_during_only_some_external_kills_is_not_blamed():
     assert guilty_after({"slow": OPEN}, *[{"slow": RUNS}, {"slow": WAITS}] * 50) == []
 
 
@@ -48,7 +48,7 @@ def test_a_turn_that_gets_further_each_time_is_not_blamed_until_it_does_not():
     assert guilty_after(*deaths, {"long": (RUNS, 3)}, {"long": (RUNS, 19)}) == ["long"]
 
 
-def test_two_that_always_run_side_by_side_are_told_apart_only_when_one_runs_alone():
+def test_two_that_always_run_in_parallel_are_distinguished_only_when_one_runs_alone():
     deaths = [{"busy": OPEN, "bad": OPEN}, *[{"busy": RUNS, "bad": RUNS}] * 300]
     assert guilty_after(*deaths) == []
     assert guilty_after(*deaths, {"bad": RUNS}) == ["bad"]
@@ -60,7 +60,7 @@ def test_in_a_crowd_of_ever_new_turns_it_takes_more_deaths():
     assert guilty_after(*deaths) == ["bad"]
 
 
-def test_two_killers_that_take_turns_are_both_found():
+def test_two_alternating_poison_messages_are_both_found():
     first, second = {"a": RUNS}, {"b": RUNS}
     assert guilty_after({"a": OPEN, "b": OPEN}, first, second, first, second, second) == ["a", "b"]
 

@@ -29,7 +29,7 @@ def test_retries_wait_twice_as_long_each_time_up_to_the_maximum():
     assert waits == [seconds * 10**9 for seconds in (1, 2, 4, 5, 5)]
 
 
-def test_the_last_attempt_leads_to_what_comes_then():
+def test_the_last_attempt_triggers_the_fallback_policy():
     assert isinstance(decided(Retry(attempts=2), 1), RetryAfter)
     letter = decided(Retry(attempts=2), 2)
     assert isinstance(letter, DeadLettered)
@@ -49,13 +49,13 @@ def test_a_backoff_of_many_attempts_neither_overflows_nor_takes_long():
 
 
 @pytest.mark.parametrize("wrong", [{"first": -1}, {"first": 10, "maximum": 1}, {"factor": 0.5}, {"maximum": 1e12}])
-def test_a_senseless_backoff_is_refused(wrong):
+def test_an_invalid_backoff_is_refused(wrong):
     with pytest.raises(ValueError, match="Backoff"):
         Backoff(**wrong)
 
 
 @pytest.mark.parametrize("attempts", [0, -1, 10**9])
-def test_a_senseless_number_of_attempts_is_refused(attempts):
+def test_an_invalid_number_of_attempts_is_refused(attempts):
     with pytest.raises(ValueError, match="attempts"):
         Retry(attempts=attempts)
 
@@ -67,7 +67,7 @@ def test_a_reason_is_one_line_of_bounded_length():
     assert describe(KeyError()) == "KeyError"
 
 
-def test_an_error_whose_text_cannot_be_had_is_described_all_the_same():
+def test_an_error_whose_text_cannot_be_had_is_described_anyway():
     class Mute(ValueError):
         def __str__(self):
             raise RuntimeError("no words")

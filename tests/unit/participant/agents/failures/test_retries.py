@@ -53,7 +53,7 @@ def run_all(world: AgentWorld) -> list[object]:
     return outcomes
 
 
-def test_later_messages_of_the_same_sender_wait_and_those_of_others_go_on():
+def test_later_messages_of_the_same_sender_wait_and_those_of_others_continue():
     worker = Worker("main")
     worker.fails = frozenset({"a1"})
     world = AgentWorld(worker)
@@ -188,7 +188,7 @@ def test_a_failing_timer_delays_no_other_timer_and_no_message_at_any_attempt():
         world.now = world.host.next_wake()
 
 
-def test_a_failing_message_to_itself_holds_up_the_next_one_and_no_timer():
+def test_a_failing_message_to_itself_blocks_the_next_one_and_no_timer():
     worker = Worker("main")
     worker.fails = frozenset({"first"})
     world = AgentWorld(worker)
@@ -216,7 +216,7 @@ def test_timers_that_failed_before_a_restore_delay_no_timer_after_it():
 
 
 @pytest.mark.parametrize("restored", [False, True])
-def test_in_the_order_of_the_agent_a_failing_timer_holds_up_all_messages_and_no_timer(restored):
+def test_in_the_order_of_the_agent_a_failing_timer_blocks_all_messages_and_no_timer(restored):
     worker = Strict("main")
     worker.fails = frozenset({"bad", "worse"})
     world = AgentWorld(worker)

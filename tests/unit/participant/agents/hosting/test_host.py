@@ -453,7 +453,7 @@ def test_a_message_whose_own_code_refuses_it_is_a_dead_letter(monkeypatch: pytes
         world.registry.decode("Moody", 1, b"\x81\xa1n\x01")
 
 
-def test_state_whose_own_code_refuses_it_is_told_by_name(monkeypatch: pytest.MonkeyPatch):
+def test_state_whose_own_code_refuses_it_is_reported_by_name(monkeypatch: pytest.MonkeyPatch):
     world = AgentWorld(Host("main"))
     monkeypatch.setattr(Moody, "refuse", True)
     with pytest.raises(RecoveryError, match=r"agent host/main: field kept does not fit .* KeyError"):

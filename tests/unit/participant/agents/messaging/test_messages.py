@@ -67,7 +67,7 @@ def test_two_types_of_one_name_and_version_are_refused():
         MessageRegistry([Order, Other])
 
 
-def test_two_versions_of_one_name_live_side_by_side():
+def test_two_versions_of_one_name_live_in_parallel():
     @message("Order", version=3)
     class Other(msgspec.Struct):
         x: int
@@ -122,7 +122,7 @@ def test_a_type_that_was_only_sent_gives_its_name_up_to_one_that_is_handled():
         ("x\x1b[31m" * 50, 1, b"", "is not registered here"),
     ],
 )
-def test_what_cannot_be_decoded_says_why(name, version, body, reason):
+def test_a_decode_failure_reports_the_reason(name, version, body, reason):
     with pytest.raises(UndecodableMessage) as caught:
         MessageRegistry([Order]).decode(name, version, body)
     assert reason in str(caught.value)
@@ -230,7 +230,7 @@ class Deep:
         self.client = object()
 
 
-def test_live_things_are_refused_with_path_and_type():
+def test_live_objects_are_refused_with_path_and_type():
     with socket.socket() as connection, open(__file__) as opened:
         coroutine = coroutine_function()
         things = {
@@ -285,7 +285,7 @@ def test_a_subclass_whose_extra_fields_would_be_lost_is_refused():
     assert refused(list[Base], [Base(1), More(1, 2)]).path == "memory[1]"
 
 
-def test_a_cycle_is_named():
+def test_a_cycle_is_reported():
     ring: list[Any] = []
     ring.append({"next": ring})
     error = refused(list[Any], ring)
@@ -311,7 +311,7 @@ def test_a_float_that_is_not_a_number_is_a_float():
     assert copy["x"] != copy["x"]
 
 
-def test_a_class_without_equality_is_taken_after_a_look():
+def test_a_class_without_equality_is_accepted_after_inspection():
     @dataclasses.dataclass(eq=False)
     class Plain:
         a: int

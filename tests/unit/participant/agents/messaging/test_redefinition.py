@@ -43,21 +43,21 @@ def test_a_message_of_the_new_class_arrives_as_the_earlier_one_with_a_warning(ru
         assert f"notebook.{new.__name__} was defined again" in caplog.text
 
 
-def test_an_agent_that_starts_with_the_earlier_class_is_warned_of(run_cell, caplog):
+def test_an_agent_that_starts_with_the_earlier_class_causes_a_warning(run_cell, caplog):
     old, _ = run_cell()
     run_cell()
     MessageRegistry([old])
     assert "notebook.Order was defined again" in caplog.text
 
 
-def test_agents_with_both_classes_are_refused_with_the_way_out(run_cell):
+def test_agents_with_both_classes_are_refused_with_the_remedy(run_cell):
     with pytest.raises(
         ConfigError, match=r"two definitions of notebook\.Order .* define all agents that handle it again"
     ):
         MessageRegistry([run_cell()[0], run_cell()[0]])
 
 
-def test_state_of_the_new_class_is_refused_with_the_way_out(run_cell):
+def test_state_of_the_new_class_is_refused_with_the_remedy(run_cell):
     (old, _), (new, _) = run_cell(), run_cell()
     with pytest.raises(Unsavable, match="its class was defined again"):
         Schema(list[old]).encode([new("a")], "a/b", "orders")
@@ -71,7 +71,7 @@ class Shop(Agent):
 
 
 @pytest.mark.parametrize("on_demand", [False, True])
-async def test_an_agent_that_runs_or_starts_with_the_code_of_an_earlier_class_is_warned_of(
+async def test_an_agent_that_runs_or_starts_with_the_code_of_an_earlier_class_causes_a_warning(
     on_demand, run_cell, tmp_path, caplog
 ):
     notebook = vars(sys.modules["notebook"])

@@ -128,7 +128,7 @@ def test_an_agent_that_does_not_take_its_state_back_is_named_with_what_it_left(c
     assert "keeper/main: its restore() does not restore 'notes' and 'count'" in caplog.text
 
 
-def test_an_agent_that_counts_what_failed_goes_on_after_a_failure(caplog):
+def test_an_agent_that_counts_what_failed_continues_after_a_failure(caplog):
     class Counts(Keeper, kind="keeper"):
         forgets = ("count",)
         failure = DeadLetter()
@@ -178,7 +178,7 @@ def test_a_restore_that_takes_nothing_is_named_whatever_the_agent_begins_with():
         AgentWorld(Account("main")).host.load(read_fields(world.epoch(1)["account/main"], world.read))
 
 
-def test_an_agent_that_takes_it_back_does():
+def test_an_agent_that_restores_its_state_loads():
     class Careful(Keeper, kind="keeper"):
         forgets = ()
         failure = DeadLetter()

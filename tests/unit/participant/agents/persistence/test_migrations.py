@@ -298,7 +298,7 @@ def test_a_plain_migration_gets_no_context():
         type(Agent)("Odd", (Agent,), {"wait": migration(1)(wait)}, kind="odd", state_version=2)
 
 
-def test_a_subclass_takes_the_place_of_a_base_s_migration_by_its_name():
+def test_a_subclass_replaces_a_base_s_migration_by_its_name():
     class Base(Agent, kind="base", state_version=2):
         x = value(int, default=0)
 
@@ -384,7 +384,7 @@ def test_two_messages_that_claim_one_old_name_are_refused():
         AgentWorld(Both("main"))
 
 
-def test_what_a_class_is_can_be_told_without_an_agent():
+def test_a_class_can_be_described_without_an_instance():
     code = V3.__cleancut_code__()
     assert (code.kind, code.state_version, code.migrations) == ("shop", 3, (1, 2))
     assert set(code.fields) == {

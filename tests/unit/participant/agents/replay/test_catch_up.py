@@ -18,7 +18,7 @@ LEFT = {of: Made(of, b"", Traits(b"", "", lane, False, 0, 0, 0)) for of, lane in
         ([("call", "", 0, b"id")], set()),
     ],
 )
-def test_a_lane_is_behind_if_the_next_sight_or_call_is_its_own(missing, lanes):
+def test_a_lane_is_behind_if_the_next_replay_event_or_call_is_its_own(missing, lanes):
     assert lanes_behind(missing, LEFT) == lanes
 
 

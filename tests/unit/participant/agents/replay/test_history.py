@@ -24,7 +24,7 @@ def pages_of(journal):
     return [decode_page(entry.result) for entry in journal.values()]
 
 
-def test_a_page_is_due_only_after_something_that_could_have_come_otherwise():
+def test_a_page_is_written_only_after_a_nondeterministic_event():
     trail = fresh()
     trail.add(sight(0))
     assert not trail.due
@@ -34,7 +34,7 @@ def test_a_page_is_due_only_after_something_that_could_have_come_otherwise():
     assert not trail.due
 
 
-def test_a_step_that_fails_for_ever_makes_few_pages_and_no_page_that_is_lost_takes_its_mishap_along():
+def test_an_always_failing_step_writes_few_pages_and_a_lost_page_loses_no_failure():
     trail, of, journal = fresh(), sight(0).of, {}
     for attempt in range(1, 101):
         trail.mishap(
@@ -55,7 +55,7 @@ def test_a_step_that_fails_for_ever_makes_few_pages_and_no_page_that_is_lost_tak
     assert (found.began, found.course.runs, found.reason, found.failed_with) == (1, 100, "error 100", "error 99")
 
 
-def test_when_the_first_of_a_batch_is_passed_over_the_rest_does_not_join_the_batch_before():
+def test_when_the_first_of_a_batch_is_skipped_the_rest_does_not_join_the_batch_before():
     first = fresh()
     for each in (sight(0), sight(1), sight(2, joins=True)):
         first.add(each)
@@ -67,7 +67,7 @@ def test_when_the_first_of_a_batch_is_passed_over_the_rest_does_not_join_the_bat
 
 
 @pytest.mark.parametrize("seed", range(50))
-def test_journal_and_ledger_give_the_trail_back_whatever_runs_do_and_whichever_pages_are_lost(seed):
+def test_journal_and_ledger_give_the_replay_history_back_whatever_runs_do_and_whichever_pages_are_lost(seed):
     chance = random.Random(seed)
     journal, ledger = {}, []
     trail = fresh()
@@ -103,6 +103,6 @@ def after(history):
     return past
 
 
-def test_a_past_is_the_same_only_after_the_same_messages_in_the_same_order():
+def test_history_digests_match_only_for_the_same_message_sequence():
     histories = ["", "a", "A", "b", "ab", "ba", "abc", "acb", "bc", "aab"]
     assert len({after(history) for history in histories}) == len(histories)

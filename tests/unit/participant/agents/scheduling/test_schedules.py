@@ -54,7 +54,7 @@ def test_a_duration_has_three_forms(duration):
 
 
 @pytest.mark.parametrize("duration", [-1, float("nan"), "30", "soon", None, timedelta(days=-1), datetime.now(UTC)])
-def test_what_is_no_duration_is_refused(duration):
+def test_an_invalid_duration_is_refused(duration):
     with pytest.raises(ValueError, match="after"):
         duration_ns("after", duration)
 
@@ -71,7 +71,7 @@ def test_what_is_no_duration_is_refused(duration):
         ("0 9 * * *", timezone(timedelta(hours=1)), "give a name"),
     ],
 )
-def test_a_wrong_schedule_is_refused_with_its_fault(schedule, zone, says):
+def test_an_invalid_schedule_is_refused_with_its_fault(schedule, zone, says):
     with pytest.raises(ValueError, match=says):
         next_time(read_schedule(schedule, zone), 0, 0)
 

@@ -63,19 +63,19 @@ def of_order(order: str, client: Client) -> list[Any]:
     ]
 
 
-def test_where_the_intent_has_them_all_nothing_is_added():
+def test_nothing_is_added_if_the_intent_covers_all_arguments():
     assert told(charge, "o1", cents=7) == told(charge) == told(Client().charge, "o1") == b""
     assert told(Payment("o1", ["much"]).pay_in, "EUR") == b"", "a client that can be encoded, and changes"
 
 
 @pytest.mark.parametrize("which", range(7))
-def test_what_a_function_brings_with_it_counts(which):
+def test_values_bound_to_a_function_count_as_arguments(which):
     one, same, other = (told(of_order(order, Client())[which]) for order in ("o1", "o1", "o2"))
     assert one == same != other
     assert len(one) == 16
 
 
-def test_where_nothing_can_be_compared_that_is_said():
+def test_incomparable_arguments_are_reported():
     client = Client()
     for function in (client.flush, lambda: [client.flush()], functools.partial(charge, client)):
         assert told(function) == UNKNOWN_ARGUMENTS
@@ -87,7 +87,7 @@ def test_with_a_declared_intent_all_arguments_are_kept_apart():
     assert one == same != other
 
 
-def test_a_function_that_calls_itself_has_an_end():
+def test_inspecting_a_recursive_function_terminates():
     def again(number: int) -> int:
         return again(number - 1) if number else 0
 

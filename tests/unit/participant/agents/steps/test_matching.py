@@ -39,7 +39,7 @@ def ordinals(found, *calls):
     return [each.ordinal for each in calls]
 
 
-def test_equal_calls_are_told_apart_by_their_lanes():
+def test_equal_calls_are_distinguished_by_their_lanes():
     found = matcher({0: call(pay, 5, lane=".2"), 1: call(pay, 5, lane=".1")})
     assert ordinals(found, call(pay, 5, lane=".1"), call(pay, 5, lane=".2")) == [1, 0]
 
@@ -65,7 +65,7 @@ def test_what_a_function_holds_tells_calls_apart():
         assert ordinals(found, call(holding(900)), call(holding(5))) == [1, 0]
 
 
-def test_a_turn_without_a_trail_keeps_the_order_of_its_calls():
+def test_a_turn_without_a_replay_history_keeps_the_order_of_its_calls():
     found, steps = matcher({0: call(pay, 5), 1: call(pay, 7)}, by_order=True), TurnSteps()
     assert ordinals(found, call(pay, 7, steps=steps), call(pay, 5, steps=steps)) == [0, 1]
 
@@ -123,7 +123,7 @@ def test_a_call_keeps_a_guessed_place_under_whose_token_it_may_have_run():
     assert found.give_back(other, has_begun=False) is not None
 
 
-def test_a_place_goes_back_to_the_call_that_has_ended_there_although_the_trail_has_the_guess():
+def test_a_place_goes_back_to_the_call_that_has_ended_there_although_the_replay_history_has_the_guess():
     sooner, fallback = call(pay, 900), call(pay, 5)
     found = Matcher(matcher({0: sooner}).earlier.values(), {fallback.position: fallback.intent}, by_order=False)
     assert ordinals(found, sooner) == [0]

@@ -105,7 +105,7 @@ def test_a_client_that_has_changed_is_not_another_client():
     assert same_objects(objects(Counting("bank").debit), objects(Counting("bank", [500]).debit)) is None
 
 
-def test_what_is_too_large_or_has_a_circle_or_only_an_identity_is_not_known():
+def test_what_is_too_large_or_has_a_cycle_or_only_an_identity_is_not_known():
     circle = Account(None)
     circle.owner = circle
     for each in (Card(list(range(10_000))), circle, Card(object()), Card(10**5000)):
@@ -179,7 +179,7 @@ HOLDERS = {
 
 @pytest.mark.parametrize("holder", HOLDERS.values(), ids=HOLDERS)
 @pytest.mark.parametrize("function", FUNCTIONS.values(), ids=FUNCTIONS)
-def test_functions_of_one_name_are_told_apart_however_the_step_gets_them(function, holder):
+def test_functions_of_one_name_are_distinguished_however_the_step_gets_them(function, holder):
     assert same_objects(holder(function("ann")), holder(function("ann"))) is True
     assert same_objects(holder(function("ann")), holder(function("bob"))) is not True
 

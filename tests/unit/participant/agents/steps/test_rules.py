@@ -50,7 +50,7 @@ def called(function: Any = charge, *arguments: Any, calls: TurnSteps | None = No
     return step_call("a/b", calls or TurnSteps(), function, arguments, keywords, **{**defaults, **settings})
 
 
-def test_places_are_counted_by_name_in_order_of_calling():
+def test_positions_are_counted_per_name_in_call_order():
     calls = TurnSteps()
     found = [called(charge, calls=calls), called(is_async, calls=calls), called(charge, calls=calls)]
     assert [(call.name, call.ordinal) for call in found] == [("charge", 0), ("is_async", 0), ("charge", 1)]
@@ -133,7 +133,7 @@ def test_intents_are_equal_when_what_counts_is_equal():
     assert called(charge, "o1", 1, intent=("o1",)).shown == "('o1',)"
 
 
-def test_what_could_do_a_thing_twice_is_refused_before_it_does_it_once():
+def test_options_that_could_duplicate_an_effect_are_refused_up_front():
     with pytest.raises(ValueError, match="idempotent=True"):
         called(charge, retry=Retry(attempts=2))
     assert called(charge, retry=Retry(attempts=1)).retry.attempts == 1
@@ -142,7 +142,7 @@ def test_what_could_do_a_thing_twice_is_refused_before_it_does_it_once():
     assert called(charge).retry.attempts == 1
 
 
-def test_misuse_is_said_and_takes_no_place():
+def test_misuse_is_reported_and_consumes_no_position():
     calls = TurnSteps()
     with pytest.raises(TypeError, match="give a function"):
         called(5, calls=calls)
@@ -159,7 +159,7 @@ def test_misuse_is_said_and_takes_no_place():
     assert calls.total == 0
 
 
-def test_a_turn_makes_so_many_steps_and_no_more():
+def test_steps_per_turn_are_limited():
     calls = TurnSteps()
     calls.total = 10_000
     with pytest.raises(LimitExceeded, match="more than 10000"):
@@ -177,7 +177,7 @@ def test_a_turn_cannot_commit_while_it_is_to_be_parked_or_its_steps_run():
         calls.check_over("a/b")
 
 
-def test_plain_functions_and_coroutine_functions_are_told_apart():
+def test_plain_functions_and_coroutine_functions_are_distinguished():
     class Both:
         async def __call__(self) -> None: ...
 
@@ -228,7 +228,7 @@ def test_what_a_call_returns_is_what_was_recorded(monkeypatch):
         encode_result(PLAIN, "x" * 1_000, "a/b", "charge")
 
 
-def test_what_somebody_outside_gives_must_have_the_wanted_form():
+def test_externally_supplied_results_must_match_the_type():
     schema = Schema(Receipt)
     assert encode_given(schema, Receipt(5), "result") == encode_given(schema, {"number": 5}, "result")
     assert encode_given(None, [1, "two"], "answer") == msgspec.msgpack.encode([1, "two"])
@@ -263,7 +263,7 @@ def test_questions_are_checked_like_steps():
     assert calls.total == 2
 
 
-def test_what_somebody_outside_gives_is_validated_and_has_no_unknown_field():
+def test_external_input_is_validated_and_unknown_fields_are_refused():
     class Verdict(pydantic.BaseModel):
         score: int = pydantic.Field(ge=0)
         note: str = ""

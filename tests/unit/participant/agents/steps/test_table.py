@@ -98,12 +98,12 @@ def parked(found, kind):
     return found.why
 
 
-def test_the_page_at_the_top_has_all_rows_in_their_order():
+def test_the_module_docstring_lists_all_rows_in_order():
     named = [line[:21].strip() for line in table.__doc__.splitlines() if line.endswith(("`", "in doubt"))]
     assert named == ["first run", *(row.__name__.strip("_").replace("_", " ") for row in table.ROWS)]
 
 
-def test_no_past():
+def test_decision_for_a_step_without_history():
     call = step()
     assert decide(call, None) == Do(call.place)
     assert decide(call, Known(entry(call))) == Recorded(finished_of(entry(call)))
@@ -154,12 +154,12 @@ def test_claimed_before_by_another_function_with_that_name_and_key():
     assert "another function" in str(parked(verdict(step(key="o1"), claimed=Known(theirs)), StepDiverged))
 
 
-def test_ended():
+def test_decision_for_a_finished_step():
     call = step()
     assert verdict(call, claimed=Known(entry(call)), cancelled=True) == Recorded(finished_of(entry(call)))
 
 
-def test_ended_in_a_failure_that_another_message_has_begun_anew():
+def test_ended_in_a_failure_that_another_message_has_restarted():
     call = step(key="o1")
     failed = entry(call, State.FAILED)
     assert verdict(call, claimed=Known(failed)) == Recorded(finished_of(failed))
@@ -178,7 +178,7 @@ def test_an_end_with_other_arguments_counts_only_if_somebody_has_said_so():
     assert verdict(step(), old, claimed=Known(old), cancelled=True) == Need(Source.CANCELLATION)
 
 
-def test_spelled_otherwise():
+def test_decision_for_a_step_with_another_spelling():
     call, old = step(key="now"), step(key="then", cents=7)
     spelling = Spelling(old.name, old.key, old.intent)
     assert verdict(call, spelling=spelling) == Do(call.place)
@@ -189,34 +189,34 @@ def test_spelled_otherwise():
     assert verdict(moved, spelling=spelling, journal=journal(entry(old))) == Recorded(finished_of(entry(old)))
 
 
-def test_spelled_otherwise_in_a_later_round():
+def test_decision_for_another_spelling_in_a_later_round():
     call, old = step(key="now"), step(key="then")
     ends = journal(entry(old, State.FAILED))
     next_round(ends, ends[old.position])
     assert verdict(call, spelling=Spelling(old.name, old.key, old.intent), journal=ends) == Move(old.name, old.key)
 
 
-def test_fails_the_beginning():
+def test_decision_for_a_step_that_fails_agent_start():
     failed = entry(step(cents=7), State.FAILED)
     assert verdict(step(), failed, beginning=True) == Move("charge", b"", finished_of(failed))
     assert verdict(step(), failed) == Do(step().place)
     assert verdict(step(), entry(step(cents=7), State.CLAIMED), beginning=True) == Do(step().place)
 
 
-def test_in_the_journal():
+def test_decision_for_a_step_in_the_journal():
     call = step()
     ends = journal(entry(call))
     assert decide(call, Facts(agent="till/a", journal=ends, cancelled=True)) == Recorded(ends[call.position])
     assert verdict(call, journal=ends, shares_position=True) == Do(call.place)
 
 
-def test_cancelled():
+def test_decision_for_a_cancelled_step():
     call = step()
     assert verdict(call, cancelled=True) == Need(Source.CANCELLATION)
     assert verdict(call, cancelled=True, has_ended=True) == Do(call.place)
 
 
-def test_no_token_yet():
+def test_decision_for_a_step_without_a_token():
     assert verdict(step(), token="") == Need(Source.TOKEN)
     assert verdict(step(), token="of an undone turn") == Do("of an undone turn")
 
@@ -225,13 +225,13 @@ def test_has_raised_although_a_person_has_settled_it_since():
     assert verdict(step(), entry(step()), error=b"down") == Raised(b"down")
 
 
-def test_keyed_otherwise():
+def test_decision_for_a_step_with_another_key():
     call, alike = step(key="o1"), finished_of(entry(step()))
     assert verdict(call, alike=alike) == Recorded(alike)
     assert verdict(call, entry(call), alike=alike) == Do(call.place)
 
 
-def test_left_over():
+def test_decision_with_an_unmatched_step():
     call, old = step(), entry(step(refund))
     assert verdict(call, passes_steps=True) == Need(Source.LEFT_OVER)
     why = parked(verdict(call, passes_steps=True, left_over=[old]), StepDiverged)
@@ -242,20 +242,20 @@ def test_left_over():
     assert verdict(call, passes_steps=True, left_over=[another]) == Do(call.place)
 
 
-def test_left_over_holds_up_only_a_new_step_that_must_not_be_repeated():
+def test_an_unmatched_step_blocks_only_a_new_non_repeatable_step():
     question = ask_call("till/a", TurnSteps(), "Sure?", answer=bool, timeout=None, intent=EVERYTHING, diverged="refuse")
     question.place = "q"
     for call, ledger in ((step(repeatable=True), ()), (step(), (entry(step(), State.CLAIMED),)), (question, ())):
         assert verdict(call, *ledger, passes_steps=True, left_over=[entry(step(refund))]) == Do(call.place)
 
 
-def test_left_over_holds_up_a_commit():
+def test_an_unmatched_step_blocks_a_commit():
     commit = step(name="ctx.commit")
     assert "ctx.commit()" in str(before_commit("till/a", commit, [entry(step())]))
     assert before_commit("till/a", commit, [entry(step(), accepted=LEFT_OVER)]) is None
 
 
-def test_name_is_taken():
+def test_decision_for_a_name_that_is_taken():
     call = step(Refunds().create, key="o1")
     longer = entry(call, token=token_at(("step", "Refunds.create", 0, call.key), 0))
     assert verdict(call) == Do(call.place)
@@ -263,7 +263,7 @@ def test_name_is_taken():
     assert verdict(call, longer, entry(call)) == Do(call.place)
 
 
-def test_cannot_be_known():
+def test_decision_for_an_unknowable_outcome():
     call = step()
     assert verdict(call, unclear="may have been done") == Do(call.place, "may have been done", for_a_person=True)
     assert "p9" in verdict(call, unheard=["p9/0123"]).doubt
@@ -278,7 +278,7 @@ def test_calls_may_be_unknown_after_a_move_or_in_any_gap():
     assert Facts(agent="till/a", gap=lenient).may_lack_calls()
 
 
-def test_cannot_be_known_in_a_gap():
+def test_decision_for_an_unknowable_outcome_in_a_gap():
     call, gap = step(), Gap(name="recover/7", why="a backup was put back", at=100)
     assert "a backup was put back (recover/7)" in verdict(call, gap=gap).doubt
     assert verdict(call, entry(call, State.RELEASED, ended_at=99), gap=gap).doubt, "it may have been tried again"
@@ -290,7 +290,7 @@ def test_cannot_be_known_in_a_gap():
     assert verdict(step(with_token, resolve=find), gap=lenient).doubt
 
 
-def test_new():
+def test_decision_for_a_new_step():
     assert verdict(step()) == Do(step().place)
 
 
@@ -305,7 +305,7 @@ def test_a_copy_that_a_crash_has_cut_off_is_finished_and_the_step_is_not_done():
     assert verdict(call, claimed=Known(claim)) == Copy(call.place, b"receipt")
 
 
-def test_cancelled_and_new():
+def test_decision_for_a_new_cancelled_step():
     call, facts = step(), {"cancelled": True, "renamed": True, "passes_steps": True}
     why = parked(verdict(call, left_over=[entry(step(refund))], **facts), StepDiverged)
     same, another = (entry(step(refund), accepted=said) for said in (why.intent, LEFT_OVER))

@@ -32,7 +32,7 @@ def test_delays_double_up_to_their_bound_with_jitter_below() -> None:
     assert len({round(delay, 6) for delay in found}) == len(found), "jitter"
 
 
-def test_what_is_gone_for_long_is_tried_less_often() -> None:
+def test_retries_slow_down_during_a_long_outage() -> None:
     backoff = Backoff(first=0.05, most=1.0, later=3.0)
     assert max(delays(backoff, LONG_SECONDS)) <= 1.0
     backoff.next()

@@ -14,7 +14,7 @@ def _as_it_was():
     (gc.enable if was else gc.disable)()
 
 
-def test_the_collector_is_off_until_the_last_who_wanted_it_off_is_done():
+def test_gc_stays_disabled_until_the_last_holder_is_done():
     gc.enable()
     first, second = collector_off(), collector_off()
     first.__enter__()

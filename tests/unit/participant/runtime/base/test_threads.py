@@ -25,7 +25,7 @@ async def test_work_is_done_in_order_and_an_error_goes_to_its_own_caller():
         await run(thread, int)
 
 
-async def test_work_that_is_cancelled_goes_on_only_if_it_has_begun():
+async def test_work_that_is_cancelled_continues_only_if_it_has_begun():
     thread, begun, go_on, done = SerialThread("test log"), threading.Event(), threading.Event(), []
     first = run(thread, lambda: (begun.set(), go_on.wait(), done.append("first")))
     second = run(thread, done.append, "second")

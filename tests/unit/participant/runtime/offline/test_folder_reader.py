@@ -96,7 +96,7 @@ async def test_effects_are_read_while_their_participant_writes_and_nothing_is_to
     await effects.aclose()
 
 
-async def test_pages_of_several_participants_go_on_where_they_ended(tmp_path: Path):
+async def test_pages_of_several_participants_continue_where_they_ended(tmp_path: Path):
     for name in ("p1", "p2"):
         await (await effects_of(tmp_path, 5, name)).aclose()
     page = folder_reader.effects_page(tmp_path, limit=3)
@@ -118,7 +118,7 @@ async def test_open_questions_are_read_and_those_of_turns_that_are_over_are_not(
     assert folder_reader.effects_page(tmp_path)["effects"] == []
 
 
-async def test_a_torn_tail_is_passed_over_and_damage_is_said(tmp_path: Path):
+async def test_a_torn_tail_is_skipped_and_damage_is_reported(tmp_path: Path):
     await (await effects_of(tmp_path, 6)).aclose()
     path = tmp_path / "p1" / "log" / segment_name(1)
     whole = path.read_bytes()
@@ -233,7 +233,7 @@ def test_segments_that_an_epoch_covered_may_be_gone(tmp_path: Path):
         folder_reader.history_page(tmp_path / "p1", "buyer/a", limit=1_000)
 
 
-def test_turns_with_huge_outputs_fit_into_a_page_all_the_same(tmp_path: Path):
+def test_turns_with_huge_outputs_fit_into_a_page_anyway(tmp_path: Path):
     log_turns(tmp_path / "p1", "buyer/a", 3, payload=3 << 20)
     page = folder_reader.history_page(tmp_path / "p1", "buyer/a", limit=10)
     assert [turn["outcome"] for turn in page.rows] == ["committed"] * 3 + ["dead-letter"]

@@ -15,7 +15,7 @@ async def heard(news):
         return [event.reason async for event in listening]
 
 
-async def test_who_does_not_listen_fast_enough_loses_the_oldest_and_it_is_counted():
+async def test_a_slow_subscriber_loses_the_oldest_events_and_they_are_counted():
     news = EventStream()
     news.tell(Lost(reason="nobody listens yet"))
     listening = asyncio.create_task(heard(news))
@@ -27,7 +27,7 @@ async def test_who_does_not_listen_fast_enough_loses_the_oldest_and_it_is_counte
     assert news.lost == 3
 
 
-async def test_everybody_hears_everything_until_the_end_and_who_comes_then_hears_nothing():
+async def test_subscribers_get_all_events_until_close_and_none_after():
     news = EventStream()
     listening = [asyncio.create_task(heard(news)) for _ in range(2)]
     await asyncio.sleep(0)
@@ -38,7 +38,7 @@ async def test_everybody_hears_everything_until_the_end_and_who_comes_then_hears
     assert news.lost == 0
 
 
-async def test_who_goes_is_told_nothing_more():
+async def test_an_unsubscribed_listener_gets_no_more_events():
     news = EventStream()
     async with aclosing(news.listen()) as listening:
         first = asyncio.create_task(anext(listening))

@@ -33,7 +33,7 @@ def test_each_name_gets_a_folder_of_its_own_in_that_of_the_pattern(tmp_path):
 
 
 @pytest.mark.parametrize("name", ["..", "../x", "/x", "", "a\0", "link"])
-def test_no_name_leads_out(tmp_path, name):
+def test_no_name_escapes_the_root_folder(tmp_path, name):
     (tmp_path / "link").symlink_to("..")
     with pytest.raises(ConfigError):
         folder_of(tmp_path / "{name}/src", f"coder/{name}")
@@ -42,7 +42,7 @@ def test_no_name_leads_out(tmp_path, name):
 @pytest.mark.parametrize(
     "pattern", ["", "p/{id}", "p/{}", "p/{name", "p/{name}/..", "$HOME/{name}", "C:\\{name}", None]
 )
-def test_a_wrong_pattern_is_refused(pattern):
+def test_an_invalid_pattern_is_refused(pattern):
     with pytest.raises(ConfigError, match="workspace"):
         check_pattern(pattern)
 

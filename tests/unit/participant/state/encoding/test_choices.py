@@ -154,7 +154,7 @@ def test_typed_dicts_are_stored_as_plain_dicts():
         (UserParam, {"role": "user", "content": iter(PARTS)}, r"x\.content of type list_iterator"),
     ],
 )
-def test_what_would_not_come_back_is_refused_by_name(declared, value, why):
+def test_a_value_that_cannot_round_trip_is_refused_by_name(declared, value, why):
     with pytest.raises(Unsavable, match=why):
         saved(declared, value)
 
@@ -186,7 +186,7 @@ def test_old_data_is_read_when_a_union_changes(before, value, now):
     assert difference(value, Schema(now).load(saved(before, value)), "") is None
 
 
-def test_old_data_that_fits_two_members_is_warned_of(caplog):
+def test_old_data_that_fits_two_members_causes_a_warning(caplog):
     assert Schema(Note | Thought | Said).load(saved(Said, Said("a"))) == Thought("a")
     assert "is read as Thought" in caplog.text
 

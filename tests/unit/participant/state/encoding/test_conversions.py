@@ -62,13 +62,13 @@ NOON = datetime.datetime(2026, 1, 1, 12, tzinfo=zoneinfo.ZoneInfo("Europe/Berlin
     ],
     ids=repr,
 )
-def test_it_becomes_the_declared_type(declared, given, wanted, caplog):
+def test_a_value_is_converted_to_the_declared_type(declared, given, wanted, caplog):
     schema = Schema(declared)
     assert repr(schema.decode(schema.encode(given, "a/b", "x"))) == repr(wanted)
     assert not caplog.text
 
 
-def test_so_does_what_was_assigned_to_a_model():
+def test_a_value_assigned_to_a_model_is_converted():
     model, schema = Model(status=""), Schema(Model)
     model.status = Status.PAID
     assert repr(schema.decode(schema.encode(model, "a/b", "x")).status) == "'paid'"
@@ -86,7 +86,7 @@ def test_where_no_type_is_declared_the_log_says_once_that_it_comes_back_as_text(
     [(str, Colour.RED), (list[str], [Colour.RED]), (str, Level.HIGH), (bool, Level.HIGH), (list[Decimal], [0.1])],
     ids=repr,
 )
-def test_what_would_not_be_equal_is_refused(declared, given):
+def test_a_lossy_conversion_is_refused(declared, given):
     with pytest.raises(Unsavable):
         Schema(declared).encode(given, "a/b", "x")
 

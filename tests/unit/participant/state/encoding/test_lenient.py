@@ -43,7 +43,7 @@ def test_a_receipt_with_a_part_that_changes_is_kept_since_the_step_was_done(capl
     assert "result of pay.answer.ids of type tuple" in caplog.text
 
 
-def test_what_is_not_equal_is_refused_here_too():
+def test_lenient_encoding_also_refuses_unequal_values():
     for value in ((1, 2), {"x": {1}}, object(), {"f": print}):
         with pytest.raises(Unsavable):
             encode_payload(value, "a/b")

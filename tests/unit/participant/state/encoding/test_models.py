@@ -147,7 +147,7 @@ def test_a_released_participant_reads_choices_and_enums_as_before():
     assert Painted.model_validate(msgspec.msgpack.decode(Schema(Painted).encode(painted, "", "x"))).inside == "red"
 
 
-def test_a_field_that_went_from_one_of_several_models_is_named():
+def test_a_field_that_went_from_one_of_several_models_is_reported():
     class Fish(pydantic.BaseModel):
         kind: Literal["fish"] = "fish"
         depth: int = 1

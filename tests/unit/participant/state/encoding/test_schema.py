@@ -103,7 +103,7 @@ class Order(pydantic.BaseModel):
         return cents // 2
 
 
-def test_a_model_comes_back_as_it_was():
+def test_a_model_round_trips():
     order = Order(orderId="o", amountCents=100, url="https://example.org/a", at="2027-03-01T09:00:00+01:00", more=[1])
     order._seen = 3
     copy = again(order)
@@ -168,13 +168,13 @@ def test_a_subclass_in_a_model_keeps_its_class():
 BERLIN = zoneinfo.ZoneInfo("Europe/Berlin")
 
 
-def test_a_repeated_hour_is_told_from_the_first():
+def test_a_repeated_daylight_saving_hour_is_distinguished():
     second = datetime.datetime(2027, 10, 31, 2, 30, tzinfo=BERLIN, fold=1)
     copy = again({"at": second}, dict[str, Any])["at"]
     assert (copy.utcoffset(), copy.tzinfo.key) == (datetime.timedelta(hours=1), "Europe/Berlin")
 
 
-def test_people_see_the_clock_and_the_zone(monkeypatch):
+def test_display_shows_time_and_zone(monkeypatch):
     data = Schema(datetime.datetime).encode(datetime.datetime(2027, 3, 1, 9, tzinfo=BERLIN), "", "x")
     assert shown(decode_value(data, "x")) == "2027-03-01T09:00:00+01:00[Europe/Berlin]"
 

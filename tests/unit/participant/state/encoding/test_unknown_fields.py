@@ -47,7 +47,7 @@ def test_a_misspelling_is_refused_only_if_its_field_was_left_out(kind, given, na
     ("given", "name"),
     [("ip", "id"), ("line2", "line1"), ("max_price", "min_price"), ("livemode", "mode"), ("created", "created_at")],
 )
-def test_a_similar_name_is_no_misspelling(given, name):
+def test_a_similar_name_is_not_a_misspelling(given, name):
     ignored = []
     Schema(record("dataclass", **{name: 0})).decode_json(json.dumps({given: 5}).encode(), ignored)
     assert ignored == [given]
@@ -66,7 +66,7 @@ def test_a_class_that_forbids_more_fields_refuses_them():
 
 
 @KINDS
-def test_what_older_code_wrote_under_another_name_is_warned_of_once(kind, caplog):
+def test_what_older_code_wrote_under_another_name_causes_a_warning_once(kind, caplog):
     old, schema = record(kind, amount=0), Schema(list[record(kind, cents=0)])
     data = Schema(list[old]).encode([old(amount=500)], "", "")
     assert [schema.read(data)[0].cents for _ in range(2)] == [0, 0]

@@ -128,7 +128,7 @@ def drawn_change(it, seed, make, grow):
 
 @pytest.mark.parametrize("container", [list, dict])
 @pytest.mark.parametrize("kind", ITEMS)
-def test_after_drawn_changes_turns_log_and_epochs_have_what_a_plain_value_has(kind, container):
+def test_after_generated_changes_turns_log_and_epochs_have_what_a_plain_value_has(kind, container):
     item, make, grow = ITEMS[kind]
     declared = list[item] if container is list else dict[str, item]
     schema, draw = Schema(declared), random.Random(f"{kind}{container}")
@@ -178,7 +178,7 @@ def said(n):
         (dict, lambda it: it.__delitem__(next(iter(it)))),
     ],
 )
-def test_a_small_change_of_a_megabyte_is_little_to_encode_to_log_and_to_write(container, change, monkeypatch):
+def test_a_small_change_to_a_megabyte_is_cheap_to_encode_log_and_write(container, change, monkeypatch):
     first = {n: said(n) for n in range(5000)}
     held = Held(container, first if container is dict else list(first.values()))
     held.epoch()
@@ -324,7 +324,7 @@ def test_long_lists_inside_a_value_come_and_go_as_in_a_plain_one(cls, as_json):
 
 
 @pytest.mark.parametrize("cls", HOLDERS)
-def test_a_long_list_inside_a_value_is_little_to_encode_to_log_and_to_write(cls, monkeypatch):
+def test_a_nested_long_list_is_cheap_to_encode_log_and_write(cls, monkeypatch):
     held = Held(cls, chat(cls, 1))
     held.turn(lambda it: inside(it, "said").extend(map(said, range(5000))))
     held.epoch()

@@ -35,7 +35,7 @@ def _patient(monkeypatch):
     monkeypatch.setattr(shared_marks, "_WRITE_SECONDS", 60)
 
 
-def test_only_the_message_that_runs_alone_at_the_sixth_death_is_guilty():
+def test_only_the_message_running_alone_at_the_sixth_crash_is_poison():
     worker = Worker()
     worker.slots[b"a"].set_state(State.RUNS)
     assert worker.guilty() == {b"a": 6}
@@ -57,7 +57,7 @@ def test_a_turn_that_wakes_all_the_time_costs_one_write_for_each_step():
     assert len(worker.written) == 3
 
 
-def test_a_worker_that_leaves_in_order_adds_no_death():
+def test_a_worker_that_leaves_gracefully_adds_no_death():
     left = Legacy(marks=(Mark(b"a", State.RUNS, 2), Mark(b"b", State.RUNS)), noted=(b"c",))
     assert left.suspects() == [Mark(b"a", State.NOT_BEGUN, 2)]
 

@@ -19,7 +19,7 @@ from simulations.world.storage.log_disk import ProcessDied, SimulatedOwner
 from tests.logs_world import EFFECTS, IDENTITY, INPUTS, TURNS, disk, found_in, numbers_in, opened, record, written
 
 
-def test_written_records_are_there_after_a_power_loss_and_numbers_go_on():
+def test_written_records_are_there_after_a_power_loss_and_numbers_continue():
     files = disk()
     log, found = opened(files)
     assert (found, log.extent(TURNS).next) == ([], 1)
@@ -41,7 +41,7 @@ def test_all_records_that_wait_share_one_sync():
     assert files.operations - before == 2  # one append, one sync
 
 
-def test_each_life_writes_a_segment_of_its_own_and_only_with_its_first_record():
+def test_each_process_writes_a_segment_of_its_own_and_only_with_its_first_record():
     files = disk()
     for session in (1, 2, 3):
         log, _ = opened(files, session=session)
@@ -61,7 +61,7 @@ def test_a_torn_tail_is_cut_off_by_the_segment_that_follows():
     assert found_in(files) == [1, 2]
 
 
-def test_what_a_life_recovers_is_durable_before_it_is_believed():
+def test_recovered_records_are_synced_before_use():
     """An earlier life died between write and sync: its successor reads the page cache, and tells others what it has
     read.
     """
@@ -81,7 +81,7 @@ def test_what_a_life_recovers_is_durable_before_it_is_believed():
     assert found_in(files) == [1, 2, 3]
 
 
-def test_who_only_reads_a_log_syncs_nothing():
+def test_a_read_only_open_syncs_nothing():
     files = disk()
     log, _ = opened(files)
     written(log, 1)
@@ -90,7 +90,7 @@ def test_who_only_reads_a_log_syncs_nothing():
     assert files.operations == before
 
 
-def test_what_a_process_that_was_declared_dead_writes_behind_its_successor_is_not_read():
+def test_writes_of_a_fenced_process_are_not_read():
     """It was suspended; its successor began another segment; it goes on where it was."""
     files = disk()
     zombie, _ = opened(files)
@@ -113,7 +113,7 @@ def test_a_process_that_was_declared_dead_cannot_begin_the_segment_that_its_succ
     assert found_in(files) == [1, 2]
 
 
-def test_a_segment_that_an_earlier_life_began_in_this_very_moment_asks_for_another_start():
+def test_a_segment_that_an_earlier_process_began_in_this_very_moment_asks_for_another_start():
     """The successor has read the log; then the earlier life, not stopped yet, begins the next segment."""
     files = disk()
     zombie, _ = opened(files, segment_bytes=1)
@@ -151,7 +151,7 @@ def test_a_failed_sync_that_may_not_wait_poisons_the_log():
 
 
 @pytest.mark.parametrize("where", ["append", "create"])
-def test_a_full_disk_is_said_with_errno_and_path(where: str):
+def test_a_full_disk_is_reported_with_errno_and_path(where: str):
     files = disk()
     log, _ = opened(files, segment_bytes=1 if where == "create" else 1 << 20)
     written(log, 1)
@@ -225,7 +225,7 @@ def test_a_process_that_sleeps_just_before_it_replaces_a_segment_replaces_none(m
     assert found_in(files) == [1, 2, 3]
 
 
-def test_a_reader_goes_on_while_another_part_drops_its_records():
+def test_a_reader_continues_while_another_part_drops_its_records():
     files = disk()
     log, _ = opened(files, segment_bytes=1)
     for number in range(1, 6):
@@ -274,7 +274,7 @@ def test_a_reader_that_the_writer_overtakes_after_any_of_its_calls_reads_all_tha
 
 @pytest.mark.parametrize("hit", list(PartName))
 @pytest.mark.parametrize("where", [1, 2, 3])
-def test_damage_in_one_part_leaves_the_others_and_ends_when_it_begins_anew(hit, where):
+def test_damage_in_one_part_leaves_the_others_and_ends_when_it_restarts(hit, where):
     files = disk()
     for session, numbers in ((1, (1,)), (2, (2, 3))):
         log, _ = opened(files, session=session)
@@ -379,7 +379,7 @@ def test_an_older_copy_of_a_segment_is_noticed():
         found_in(files)
 
 
-def test_a_segment_of_an_older_life_behind_a_newer_one_is_refused():
+def test_a_segment_of_an_older_process_behind_a_newer_one_is_refused():
     files = disk()
     log, _ = opened(files, session=5)
     written(log, 1)
@@ -398,7 +398,7 @@ def test_somebody_elses_log_is_refused_by_name():
         other.open()
 
 
-def test_a_log_that_begins_anew_forgets_what_was_before():
+def test_a_log_that_restarts_forgets_what_was_before():
     files = disk()
     log, _ = opened(files)
     written(log, 1, 2, 3)
@@ -410,7 +410,7 @@ def test_a_log_that_begins_anew_forgets_what_was_before():
     assert found_in(files) == [10, 11, 12]
 
 
-def test_a_rolled_back_log_goes_on_at_the_number_of_the_epoch():
+def test_a_rolled_back_log_continues_at_the_number_of_the_epoch():
     files = disk()
     log, _ = opened(files)
     written(log, 1, 2, 3, 4)
@@ -420,7 +420,7 @@ def test_a_rolled_back_log_goes_on_at_the_number_of_the_epoch():
     assert log.extent(TURNS).next == 4
 
 
-def test_a_crash_while_a_log_begins_anew_leaves_the_old_or_the_new_one():
+def test_a_crash_while_a_log_restarts_leaves_the_old_or_the_new_one():
     outcomes = set()
     for seed in range(20):
         files = disk(seed)
@@ -463,7 +463,7 @@ def test_a_real_folder_is_made_durably_and_its_files_are_nobody_elses(tmp_path):
     assert files.names() == []
 
 
-def test_who_reads_a_real_log_back_syncs_it_and_leaves_no_file_open(tmp_path, monkeypatch):
+def test_recovering_a_real_log_syncs_it_and_closes_all_files(tmp_path, monkeypatch):
     """Not even one that may not be written."""
     log, _ = opened(FolderFiles.made(tmp_path / "log"))
     written(log, 1, 2)
@@ -523,7 +523,7 @@ def test_a_folder_is_closed_by_one_thread_at_a_time(tmp_path, monkeypatch):
     assert locked == [True]
 
 
-def test_a_folder_belongs_to_the_latest_life_that_took_it(tmp_path):
+def test_a_folder_belongs_to_the_latest_process_that_took_it(tmp_path):
     """I22, I24: who slept meanwhile finds out before it tells anybody anything."""
     folder = LocalFolder(tmp_path, "p1")
     assert folder.highest() is None
@@ -553,7 +553,7 @@ def test_an_unreadable_owner_is_damage(tmp_path):
         folder.take_over(Life(1, 1))
 
 
-def test_a_folder_that_cannot_be_made_is_said_with_errno_and_path(tmp_path):
+def test_a_folder_that_cannot_be_made_is_reported_with_errno_and_path(tmp_path):
     (tmp_path / "file").write_bytes(b"")
     with pytest.raises(StoreError, match=r"EEXIST|ENOTDIR"):
         LocalFolder(tmp_path / "file", "p1")
@@ -629,7 +629,9 @@ def test_a_start_reads_the_effects_only_once_although_its_first_write_comes_befo
 
 
 @pytest.mark.parametrize(("size", "reads"), [(0, 1), (LOG_SEGMENT_BYTES, 3)])
-def test_a_start_reads_the_segments_of_earlier_lives_once_for_all_parts_unless_they_are_large(monkeypatch, size, reads):
+def test_a_start_reads_the_segments_of_earlier_processes_once_for_all_parts_unless_they_are_large(
+    monkeypatch, size, reads
+):
     files = disk()
     for session in (1, 2, 3):
         written(opened(files, session=session)[0], session, size=size // 3 if session == 1 else 0, parts=PartName)

@@ -48,7 +48,7 @@ def let_time_pass(folder):
         "cp -a shop backup && chmod -R g+r backup && rm -r shop && mv backup shop",
     ],
 )
-def test_a_copy_says_so_once(shop, caplog, commands):
+def test_a_copied_folder_warns_once(shop, caplog, commands):
     subprocess.run(["sh", "-c", commands], check=True)
     assert starts_as_a_copy(shop, caplog)
     assert "may be done again" in caplog.text
@@ -66,7 +66,7 @@ def test_a_copy_says_so_once(shop, caplog, commands):
         f": > shop/{ORIGINAL_NAME}",
     ],
 )
-def test_the_original_says_nothing(shop, caplog, commands):
+def test_the_original_folder_does_not_warn(shop, caplog, commands):
     subprocess.run(["sh", "-c", commands], check=True)
     assert not starts_as_a_copy(shop, caplog)
 

@@ -30,7 +30,7 @@ def test_a_copy_that_is_older_than_the_last_process_is_one_until_that_is_dealt_w
     assert not process(tmp_path / "b", 4).missed(f"2{NOTED}")
 
 
-def test_what_says_nothing_is_not_taken_for_a_copy(tmp_path):
+def test_missing_evidence_does_not_indicate_a_copy(tmp_path):
     first = process(tmp_path, 1)
     assert not first.missed(f"0{NOTED}"), "a new folder, or one that an older build had"
     assert not process(tmp_path, 2).missed("a" * 32), "an older build's process writes nothing down"
