@@ -321,7 +321,7 @@ async def test_confirming_a_claim_reveals_a_successor(effects: EffectBackend, re
         await effects.take(claim.token, FENCE, b"one", before=b"one")
 
 
-async def test_one_process_may_continue_as_a_later_process(effects: EffectBackend):
+async def test_one_process_may_continue_under_a_later_session(effects: EffectBackend):
     """After a rollback the same process has another incarnation."""
     await effects.claim(entry(0), FENCE)
     newer = FencingToken("p1", 2, 3)

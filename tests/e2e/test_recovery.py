@@ -58,7 +58,7 @@ async def kill(cluster, name):
     await child.wait()
 
 
-async def test_participant_that_is_killed_and_started_again_rolls_the_cluster_to_the_newest_epoch(cluster):
+async def test_a_participant_restart_rolls_the_cluster_back_to_the_newest_epoch(cluster):
     before = await incarnation_of(cluster)
     epoch = (await cluster.commit_one())["epoch"]
     await kill(cluster, VICTIM)

@@ -95,7 +95,7 @@ async def test_frozen_zombie_acknowledges_nothing_more_and_ends(cluster):
 
 
 @pytest.mark.thorough
-async def test_lost_disk_rolls_the_cluster_to_the_newest_epoch(cluster):
+async def test_a_lost_disk_rolls_the_cluster_back_to_the_newest_epoch(cluster):
     await kill(cluster, VICTIM)
     (cluster.folder / "local" / VICTIM / "turns.json").unlink()
     await cluster.join(VICTIM)

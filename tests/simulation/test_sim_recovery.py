@@ -41,7 +41,7 @@ def test_participant_that_crashes_rolls_the_cluster_back_to_the_newest_epoch(wor
     assert outcome.probes["restore.loaded_epoch"] >= 2
 
 
-def test_crash_before_the_first_epoch_rolls_the_cluster_to_the_start():
+def test_a_crash_before_the_first_epoch_rolls_the_cluster_back_to_the_start():
     outcome = run(world(5, crash(3.0), interval_ns=20 * SECOND))
     assert outcome.ok, f"{outcome.kind} {outcome.invariant}: {outcome.text}"
     assert outcome.probes["restore.loaded_start"] >= 2

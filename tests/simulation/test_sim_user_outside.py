@@ -168,7 +168,7 @@ def test_the_sleep_of_a_plain_step_takes_virtual_time():
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("seconds", [2, 3600])
-def test_a_question_that_the_function_leaves_open_expires_and_is_no_wait_forever(seconds):
+def test_an_unanswered_question_expires_and_does_not_count_as_stuck(seconds):
     asked = []
 
     async def work(ctx, city):
@@ -195,7 +195,7 @@ def test_a_question_without_a_proper_answer_fails_the_test_by_name(answer, words
         plan(lambda ctx, city: ctx.ask("Window?", answer=bool), answer=answer, patience=3)
 
 
-def test_a_handler_that_only_ever_fails_causes_a_warning_and_one_that_succeeds_once_is_not():
+def test_only_a_handler_that_never_succeeds_causes_a_warning():
     async def work(ctx, city):
         if city == "Graz":
             ctx.emit("tickets", city)

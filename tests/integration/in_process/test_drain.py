@@ -383,7 +383,7 @@ def test_a_script_that_leaves_may_start_steps_for_six_seconds(monkeypatch):
     assert [drain.may_start([], now, until, awaited=False) for now in (5.9, 6.1)] == [True, False]
 
 
-async def test_a_script_causes_a_warning_the_turns_that_it_leaves_unfinished(tmp_path, caplog):
+async def test_a_script_is_warned_about_its_unfinished_turns(tmp_path, caplog):
     async with team_in(tmp_path) as team:
         await team.ingest(ANN, Job("handler"))
         await until(lambda: BANK.calls)

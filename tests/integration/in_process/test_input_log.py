@@ -553,7 +553,7 @@ async def test_a_participant_absent_from_a_rollback_replays_its_input_once(tmp_p
 
 
 @pytest.mark.parametrize("ancestry", [None, Ancestry(incarnation=2, through=((1, 5),))], ids=["unknown", "left before"])
-async def test_who_restarts_replays_nothing_of_a_membership_that_counts(tmp_path, ancestry):
+async def test_a_member_that_starts_fresh_replays_nothing_of_a_valid_earlier_membership(tmp_path, ancestry):
     async with await joined(tmp_path, newest_epoch=3) as desk:
         await desk.add("a")
     async with Desk(tmp_path) as later:

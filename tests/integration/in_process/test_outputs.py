@@ -131,7 +131,7 @@ async def test_typed_payloads_become_maps_and_what_cannot_be_saved_is_named_wher
         assert "sinks: agent typed/main emits to 'nowhere', and its participant has no such sink" in problem
 
 
-async def test_a_failing_sink_is_told_of_tried_again_and_blocks_no_epoch() -> None:
+async def test_a_failing_sink_is_reported_and_retried_and_blocks_no_epoch() -> None:
     sink = MemorySink("receipts")
     sink.failures = 3
     async with Cluster(Buyer("main"), sinks=[sink]) as cluster:

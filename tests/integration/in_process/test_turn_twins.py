@@ -334,7 +334,7 @@ async def test_agents_that_began_do_not_begin_again_when_their_log_is_replayed(
         assert {each.incarnation for each in world.participants.values()} == {1 + restored}
 
 
-async def test_who_continues_from_its_log_does_so_under_the_first_name_under_which_it_joined(
+async def test_a_participant_resumed_from_its_log_keeps_the_original_agent_name(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its base has neither an epoch nor an order that would tell."""

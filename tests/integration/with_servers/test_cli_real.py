@@ -22,7 +22,7 @@ def coordinators(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Cli
 
 
 @pytest.mark.thorough
-def test_one_coordinator_from_keys_to_a_graceful_close(coordinators: CliCluster, tmp_path: Path) -> None:
+def test_one_coordinator_runs_from_key_creation_to_graceful_shutdown(coordinators: CliCluster, tmp_path: Path) -> None:
     """Made, started, looked at, changed, refused, ended; each with the exit code that scripts rely on."""
     cleancut = coordinators.cleancut
     assert cleancut("status").returncode == 5, "it does not run yet"

@@ -49,7 +49,7 @@ async def test_operators_see_suspended_agents_and_posted_input_waits_for_them(tm
 
 
 @pytest.mark.parametrize("on_demand", [False, True])
-async def test_the_alert_of_a_renamed_kind_names_the_remedy_and_that_way_works(on_demand, tmp_path):
+async def test_the_alert_of_a_renamed_kind_gives_a_remedy_that_works(on_demand, tmp_path):
     async with coordinators.cluster(tmp_path) as made:
 
         async def count(agent, **names):

@@ -42,7 +42,7 @@ def test_a_frozen_leader_is_replaced_and_joins_again_with_the_call_that_it_had(w
 
 
 @pytest.mark.thorough
-def test_a_worker_joins_again_at_its_fixed_ports_while_a_thread_of_its_former_process_runs(workers, start, tmp_path):
+def test_a_worker_rejoins_on_its_fixed_ports_while_a_thread_of_its_old_session_runs(workers, start, tmp_path):
     file, (listen, http) = tmp_path / "waits", (f"127.0.0.1:{port}" for port in free_ports(2))
     (leader,) = start(env=SHORT_SILENCE)
     (paused,) = start(desks=["main"], listen=listen, http=http, local=str(tmp_path / "local"))

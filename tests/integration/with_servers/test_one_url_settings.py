@@ -86,7 +86,7 @@ async def test_a_later_worker_takes_name_store_and_durability_from_the_database(
         await Participant(hosts=[Counter], database=log_url, durability="turn").__aenter__()
 
 
-async def test_a_folder_that_has_moved_does_not_restart_in_another_database(log_url, tmp_path, monkeypatch):
+async def test_a_moved_folder_does_not_start_fresh_in_another_database(log_url, tmp_path, monkeypatch):
     async with Participant(hosts=[Counter], folder=tmp_path / "shop"):
         described = tmp_path / "shop" / "cleancut.json"
     described.write_text(json.dumps(json.loads(described.read_text()) | {"moved_to": "postgresql://db/team"}))

@@ -88,7 +88,7 @@ async def test_the_steps_of_an_older_build_are_found_and_get_into_the_index(effe
     assert client.smembers(index) == {entry(1).token.encode(), entry(3).token.encode()}
 
 
-async def test_a_rollback_is_reported_once_unless_it_goes_further_back(effects, client):
+async def test_the_ledger_is_notified_of_a_rollback_once_unless_it_goes_further_back(effects, client):
     await steps(effects, ["a/1"] * 5)
     await effects.reopen(4, NEWER)
     client.config_resetstat()

@@ -89,7 +89,7 @@ def test_slower_agents_have_the_load_that_worlds_are_drawn_with():
     assert options.tick_ns == pytest.approx(before, rel=0.01)
 
 
-def test_a_queue_lasts_for_a_round_trip_a_message_and_longer_while_more_is_reported():
+def test_a_queue_takes_one_round_trip_per_message_and_longer_under_more_traffic():
     narrow = {"nodes": 2, "window_bytes": 1, "tick_ns": 200 * MS}
     quiet, busy = options_of(workload="ring", **narrow), options_of(workload="pipeline", burst=3, **narrow)
     assert drained_ns(quiet, 100) == 100 * round_trip_ns(quiet)

@@ -101,7 +101,9 @@ def test_without_code_every_agent_is_unclaimed_and_it_exits_with_6(cli: Cli, mad
         ("same", "orders that the epoch holds, and has the new field purchases"),
     ],
 )
-def test_incompatible_code_exits_with_6_and_named(cli: Cli, made: Made, app: str, attribute: str, problem: str) -> None:
+def test_incompatible_code_is_reported_and_exits_with_6(
+    cli: Cli, made: Made, app: str, attribute: str, problem: str
+) -> None:
     ended = cli(*CHECK, *store(made), "--app", f"{app}:{attribute}", "--json")
     assert ended.code == 6
     document = ended.document

@@ -70,7 +70,7 @@ def test_pinned_and_pinned_again_and_taken_back(ask: Cli, api: FakeApi) -> None:
     assert "kept no longer than others" in ask("epoch", "unpin", "x").out
 
 
-def test_latest_is_made_a_number_before_it_is_reported(ask: Cli, api: FakeApi) -> None:
+def test_latest_is_resolved_to_a_number_before_it_is_pinned(ask: Cli, api: FakeApi) -> None:
     """Where an answer is lost, the same is asked again: it must be the same epoch."""
     api.on("GET", "/v1/epochs/latest", COMMITTED)
     api.on("GET", "/v1/epochs/other", COMMITTED)

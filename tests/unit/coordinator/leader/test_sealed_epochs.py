@@ -346,7 +346,7 @@ def test_why_reports_cause_and_remedy():
     assert machine.live(now).trouble(2) == ""
 
 
-def test_manifest_of_a_abandoned_epoch_is_missing_and_not_corrupt():
+def test_the_manifest_of_an_abandoned_epoch_is_missing_and_not_corrupt():
     world, _ = orphaned()
     spoil(world)
     next_leader(world)

@@ -128,7 +128,7 @@ def unfit(log, line=1):
     return log.register("a", boot="boot-2", durability="turn", unfit=UnfitLog(found, "it needs state_version 2"))
 
 
-def test_incompatible_code_the_log_gets_no_session_and_the_log_still_counts():
+def test_code_incompatible_with_the_log_gets_no_session_and_the_log_stays_valid():
     log = turned("a", "b")
     lose(log, "a")
     result = unfit(log)

@@ -338,7 +338,7 @@ def number(member, agent):
 
 @pytest.mark.parametrize("over", [{"dropped": ("w/b",)}, {"renames": (("w/b", "w/z"),)}], ids=["given up", "renamed"])
 @pytest.mark.parametrize("who", ["b", "x"])
-def test_an_agent_that_was_given_up_or_renamed_and_restarts_is_not_the_one_that_was(who, over):
+def test_a_dropped_or_renamed_agent_that_starts_fresh_is_a_new_agent(who, over):
     """With the same ids, other agents would take its messages for those of the earlier agent."""
     log = recovering("a", "b", "c")
     lose(log, "b")
@@ -368,7 +368,7 @@ def test_swapping_names_does_not_create_new_agents():
 
 
 @pytest.mark.parametrize("taken", [False, True])
-def test_one_of_two_that_have_exchanged_names_restarts_as_a_new_one(taken):
+def test_an_agent_that_starts_fresh_after_a_name_swap_is_a_new_agent(taken):
     """The epoch holds only the other agent.
 
     That one had this name first, and its messages and steps have ids from it.
@@ -390,7 +390,7 @@ def test_one_of_two_that_have_exchanged_names_restarts_as_a_new_one(taken):
     assert member in log.ledger.state.topology.members, "undone, it is the same one again"
 
 
-def test_an_agent_that_moves_and_restarts_does_so_as_it_would_have_where_it_was():
+def test_a_moved_agent_starts_fresh_as_it_would_on_its_old_host():
     """It left with its host and came back with another number, and no epoch holds it yet."""
     log = recovering("a", "b")
     log.do(LeaveCommand, session=2)
@@ -407,7 +407,7 @@ def test_an_agent_that_moves_and_restarts_does_so_as_it_would_have_where_it_was(
     assert (number(members["a"], "w/a"), number(members["a"], "w/b")) == (0, before), "what a had goes on as it was"
 
 
-def test_one_agent_of_a_host_that_restarts_leaves_the_others_their_names():
+def test_one_agent_starting_fresh_does_not_rename_the_others_on_its_host():
     """After a rollback to the start the others repeat their work with the same ids, so no effect happens twice."""
     log = recovering("a")
     assert log.register("b", agents=("w/b", "w/c"), boot="boot-1")["ok"]

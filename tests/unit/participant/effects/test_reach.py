@@ -135,7 +135,7 @@ def test_a_participant_that_comes_back_to_a_folder_that_lives_have_had_is_not_la
     assert again.covers(unnamed("p1", 0))
 
 
-def test_who_died_before_it_had_the_folder_is_no_process_that_began_there(tmp_path):
+def test_a_process_that_died_before_owning_the_folder_did_not_start_there(tmp_path):
     effects(tmp_path)
     again = effects(tmp_path)
     again.came_late()

@@ -246,7 +246,7 @@ def test_frames_of_an_incarnation_that_was_not_ordered_yet_are_parked_too() -> N
     assert world["a"].received == [("agent/b", 5)]
 
 
-def test_unrouted_messages_of_the_epoch_continue_before_what_came_meanwhile() -> None:
+def test_unrouted_messages_of_the_epoch_are_forwarded_before_newer_ones() -> None:
     world = World("ab")
     for name in "ab":
         order(world, name)

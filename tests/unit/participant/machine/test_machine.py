@@ -350,7 +350,7 @@ def frame_from_a(world: World, **changes) -> FrameArrived:
         ({"ack": 99}, "frames_impossible"),
     ],
 )
-def test_frames_of_an_older_process_or_that_are_invalid_are_counted(changes: dict[str, int], counter: str) -> None:
+def test_stale_and_invalid_frames_are_counted(changes: dict[str, int], counter: str) -> None:
     world = World("ab")
     world["b"].step(frame_from_a(world, **changes))
     assert world["b"].machine.statistics()[counter] == 1

@@ -115,7 +115,7 @@ def test_a_store_that_is_away_is_asked_once_for_each_try():
     assert reader.read(refs[0]) == chunks[0]
 
 
-def test_in_parallel_keeps_the_order_and_raises_the_error_of_the_earliest_item():
+def test_parallel_reads_keep_their_order_and_raise_the_earliest_error():
     store = DistantStore()
     assert side_by_side(store, lambda each: side_by_side(store, str, range(each)), range(200))[199][198] == "198"
     with store.round_trips(3), pytest.raises(ObjectMissing, match="packs/a"):

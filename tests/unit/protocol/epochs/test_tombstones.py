@@ -140,7 +140,7 @@ def test_a_read_that_calls_a_manifest_too_large_costs_none():
     assert MemoryStore.get(wrong, KEY, size_max=MANIFEST_BYTES_MAX) == OURS
 
 
-def test_what_is_larger_than_a_manifest_may_be_is_replaced(monkeypatch):
+def test_an_oversized_manifest_is_replaced(monkeypatch):
     import protocol.storage.repair as repair
 
     monkeypatch.setattr(repair, "MANIFEST_BYTES_MAX", 1000)

@@ -116,7 +116,7 @@ def test_a_class_takes_agents_of_the_kinds_that_it_had_before(manifest):
     assert fates(plan)["old/1"] == "matched"
 
 
-def test_a_participant_that_is_here_decides_and_kinds_that_are_taken_from_others(manifest):
+def test_the_plan_depends_on_present_hosts_and_the_kinds_they_adopt(manifest):
     saved = [SavedAgent(id="x/1", participant="p"), SavedAgent(id="x/2", participant="p")]
     code = [AgentCode(kind="x")]
     here = {"x/1": "p1", "x/9": "p1"}

@@ -201,7 +201,7 @@ def test_a_snapshot_of_what_is_applied_already_is_ignored_and_answered():
     follower.end()
 
 
-def test_a_snapshot_damaged_in_progress_is_dropped_and_the_own_one_stays():
+def test_a_snapshot_damaged_in_transit_is_dropped_and_the_local_one_stays():
     files = disk()
     journal_of(files, 1, 15)
     follower = member(files)

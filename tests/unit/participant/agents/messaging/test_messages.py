@@ -67,7 +67,7 @@ def test_two_types_of_one_name_and_version_are_refused():
         MessageRegistry([Order, Other])
 
 
-def test_two_versions_of_one_name_live_in_parallel():
+def test_two_versions_of_one_name_coexist():
     @message("Order", version=3)
     class Other(msgspec.Struct):
         x: int

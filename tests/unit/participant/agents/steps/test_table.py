@@ -159,7 +159,7 @@ def test_decision_for_a_finished_step():
     assert verdict(call, claimed=Known(entry(call)), cancelled=True) == Recorded(finished_of(entry(call)))
 
 
-def test_ended_in_a_failure_that_another_message_has_restarted():
+def test_decision_for_a_failed_step_that_another_message_has_restarted():
     call = step(key="o1")
     failed = entry(call, State.FAILED)
     assert verdict(call, claimed=Known(failed)) == Recorded(finished_of(failed))

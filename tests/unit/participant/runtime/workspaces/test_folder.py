@@ -62,7 +62,7 @@ def test_everything_comes_back_in_another_folder_and_has_the_same_digest(folder,
     assert other.save() == tree
 
 
-def test_each_kind_replaces_each_other_and_nothing_outside_changes(folder, blobs, tmp_path):
+def test_any_file_type_can_replace_any_other_and_nothing_outside_changes(folder, blobs, tmp_path):
     write(tmp_path / "outside", {"in": b"theirs"})
     links = [{"x": ("link", target)} for target in (b"../outside", b"../outside/in")]
     kinds = [{}, {"x": b"1"}, {"x": ("executable", b"1")}, {"x": FOLDER}, {"x/in": b"ours"}, *links]

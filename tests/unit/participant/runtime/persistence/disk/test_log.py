@@ -119,7 +119,7 @@ async def test_a_part_that_is_held_keeps_no_other_waiting(log, files):
     assert found_in(files) == [2, 3]
 
 
-async def test_everybody_who_waits_learns_of_a_failure_and_each_part_is_reported_once(log, files):
+async def test_a_failure_reaches_all_waiters_and_each_part_once(log, files):
     failures = []
     log.inputs.on_failure = log.turns.on_failure = failures.append
     files.fail_next_sync = errno.EIO
