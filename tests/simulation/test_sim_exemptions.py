@@ -5,6 +5,7 @@ from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 
 from coordinator.leader import rollbacks
@@ -13,8 +14,12 @@ from participant.runtime.execution import history as recording
 from participant.runtime.persistence.disk.folder import Life
 from protocol.system.folder import LOG_NAME
 from simulations.options import PATIENT_NS, decode_run
+from simulations.oracles.delivery import calls
+from simulations.oracles.delivery.cancels import Job
+from simulations.oracles.delivery.mixed import MixedJudge
 from simulations.oracles.delivery.same_way import SameWayJudge
 from simulations.oracles.liveness import _comes, demand_all_members, demand_commits
+from simulations.oracles.recovery.placement import Beginning
 from simulations.oracles.recovery.turns import Turns
 from simulations.run import run
 from simulations.world.event_queue import MS, SECOND, World
@@ -172,3 +177,51 @@ def test_a_crash_may_take_records_only_if_their_epoch_has_waited_for_the_store(m
         demand_commits(cluster, 1)
         with nullcontext() if waits else pytest.raises(Violation, match="account/p1-0 lacks the standing turn"):
             cluster.oracles.turns.judge_end()
+
+
+# --- replies and renames ----------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("saved_run", "owner", "exemption", "violation"),
+    [
+        ("order-in-the-log-of-the-former-host", MixedJudge, "_reply_may_be_undone", "an answer is undone"),
+        ("same-token-to-swapped-names", calls, "_shared_a_name", "were handled twice"),
+    ],
+)
+def test_a_saved_run_fails_without_its_exemption(monkeypatch, saved_run, owner, exemption, violation):
+    with monkeypatch.context() as patch:
+        patch.setattr(owner, exemption, lambda *_: False)
+        # A change in the product's timing can shift the run, so its faults are also tried with the next seeds.
+        offset = next((offset for offset in range(40) if violation in replay(saved_run, other_seed=offset).text), None)
+    assert offset is not None, f"no run needs {exemption}: save one that does, or delete the exemption"
+    outcome = replay(saved_run, other_seed=offset)
+    assert outcome.ok, outcome.text
+
+
+@pytest.mark.parametrize(
+    ("turns", "epoch_has_reply", "excused"), [(True, False, True), (True, True, False), (False, False, False)]
+)
+def test_a_rollback_excuses_only_logged_replies_after_its_cut(turns, epoch_has_reply, excused):
+    with running(recovery=True, turns=turns) as cluster:
+        demand_commits(cluster, 1)
+        oracle = MixedJudge(cluster)
+        oracle.cancels.jobs["job"] = Job("account/p1-0", tidies=False, commits=False)
+        oracle.replied(cluster.lives["p1"], "job", msgspec.msgpack.encode("done"))
+        if epoch_has_reply:
+            demand_commits(cluster, 1)
+        history = cluster.oracles.history
+        cluster.placements.begun[history.incarnation + 1] = Beginning(history.committed, {}, ())
+        with nullcontext() if excused else pytest.raises(Violation, match="an answer is undone"):
+            oracle.check_end({}, {})
+
+
+@pytest.mark.parametrize(
+    ("agents", "excused"),
+    [("a b", True), ("a e", True), ("a a", False), ("a c", False), ("a x", False), ("x y", False)],
+)
+def test_swapped_names_excuse_only_the_agents_that_shared_them(agents, excused):
+    with running() as cluster:
+        cluster.placements.begun[2] = Beginning(1, {"a": "b", "b": "a", "c": "d", "d": "c"}, ())
+        cluster.placements.begun[3] = Beginning(2, {"b": "e"}, ())
+        assert calls._shared_a_name(cluster, agents.split()) == excused

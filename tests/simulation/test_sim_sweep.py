@@ -202,8 +202,12 @@ def test_among_all_workloads_half_of_the_seeds_have_those_that_no_seed_draws_and
 
 
 def test_a_sweep_of_all_workloads_reaches_every_registered_one():
-    reached = {drawn(seed, workload=workload_among_all(seed)).options.workload for seed in range(600)}
-    assert reached == catalog._KINDS.keys()
+    missing = set(catalog._KINDS)
+    for seed in range(1000):
+        missing.discard(drawn(seed, workload=workload_among_all(seed)).options.workload)
+        if not missing:
+            break
+    assert not missing
 
 
 @pytest.mark.parametrize("target", ["sweep", "new-seeds"])

@@ -76,14 +76,11 @@ class CallJudge:
         states = [reader.state(agent).fields for agent in reader.agents()]
         given = [(name, n) for state in states for name, numbers in state.get("given", {}).items() for n in numbers]
         self._saved.update(given)
-        # Once two agents have swapped names, a caller that asks the same name again may reach the other one.
-        swapped = any(each.renames.keys() & each.renames.values() for each in cluster.placements.begun.values())
-        givers = Counter(name for state in states for name in state.get("given", {}))
-        twice = [
-            name
-            for name, count in Counter(name for name, _ in given).items()
-            if count > (givers[name] if swapped else 1)
-        ]
+        handled_by: dict[str, list[str]] = {}
+        for agent, state in zip(reader.agents(), states, strict=True):
+            for name, numbers in state.get("given", {}).items():
+                handled_by.setdefault(name, []).extend([agent] * len(numbers))
+        twice = [name for name, agents in handled_by.items() if len(agents) > 1 and not _shared_a_name(cluster, agents)]
         self.expect(not twice, f"{where}: {twice} were handled twice")
         pairs = set(given)
         for name, number in given:
@@ -128,6 +125,20 @@ class CallJudge:
 
         if not cluster.world.run(cluster.world.now + ANSWERED_NS, until=lambda: not waiting()):
             raise LivenessViolation("I44", f"{waiting()} still wait for answers")
+
+
+def _shared_a_name(cluster: SimulatedCluster, agents: list[str]) -> bool:
+    """Whether these are distinct agents whose names are linked by renames.
+
+    After two agents swap names, a caller that repeats its request reaches the other one, which has not seen it.
+    """
+    if len(set(agents)) < len(agents):
+        return False
+    renames = [set(pair) for start in cluster.placements.begun.values() for pair in start.renames.items()]
+    linked = {agents[0]}
+    for _ in renames:  # No chain is longer than the number of renames.
+        linked = linked.union(*(pair for pair in renames if pair & linked))
+    return linked.issuperset(agents)
 
 
 def messages_in(reader: EpochReader) -> Iterator[Envelope]:

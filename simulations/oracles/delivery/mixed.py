@@ -11,6 +11,9 @@ Users submit jobs to desk agents, whose handlers pay through a bank and refund a
 * I45: the reply that a user received is the one that the desk stores.
 
 Violations of one kind start with the same words, which the shrinker uses to tell them apart.
+
+The I47 check is stricter than `docs/reference/long-turns.md`, which lets a turn start at its agent's new host before
+the cancellation arrives there. If a seed fails for that reason, save its run and exempt exactly that case.
 """
 
 from __future__ import annotations
@@ -45,6 +48,14 @@ class Asked(NamedTuple):
     after_cancellation: bool
 
 
+class _Reply(NamedTuple):
+    """A reply, and when its user received it."""
+
+    text: str
+    incarnation: int
+    at: int
+
+
 class MixedJudge(SameWayJudge):
     """The oracle's state for one run."""
 
@@ -60,10 +71,8 @@ class MixedJudge(SameWayJudge):
         self._paid: dict[str, str] = {}
         self._equal_twins: set[str] = set()
         self._questions: dict[str, str] = {}
-        self._hits: dict[str, tuple[str, int]] = {}
-        """Job -> the participant that took the order to cancel it, and the incarnation."""
-        self._replies: dict[str, tuple[str, int]] = {}
-        """Job -> the reply that its user has got, and the incarnation."""
+        self._replies: dict[str, _Reply] = {}
+        """The reply that each job's user received."""
         self._serial = 0
 
     def require(self, holds: bool, promise: str, text: str) -> None:  # noqa: FBT001 - a condition
@@ -74,20 +83,12 @@ class MixedJudge(SameWayJudge):
 
     # --- handlers -----------------------------------------------------------------------------------------------------
 
-    def job_begins(self, process: ParticipantLife, job: str, attempt: int, handler: str) -> JobRun:
+    def job_begins(self, job: str, attempt: int, handler: str) -> JobRun:
         """Record the start of a handler run."""
         self.last_sign, self._handlers[job] = self._world.now, handler
         text = f"a job fails at each attempt, although its services work: {job}, {handler}"
         self.require(attempt <= ATTEMPTS_MAX, "P10", text)
-        where, incarnation = self._hits.get(job, (process.name, 0))
-        if where != process.name and incarnation < process.ghost.incarnation and not self._has_tidied(job):
-            # Documented limit: after a rollback moves the agent, its turn may start before the request arrives from
-            # the former host's log. Only cleanup that had an external effect proves that the turn has recorded it.
-            self.cancels.jobs[job].hit = False
         return self.cancels.begins(job)
-
-    def _has_tidied(self, job: str) -> bool:
-        return any(what.startswith(f"{job}/tidy ") for what in (*self._paid, *self._questions))
 
     def got(self, what: str, result: object) -> None:
         """Check that the result of the call labelled `what` belongs to the same job."""
@@ -135,13 +136,6 @@ class MixedJudge(SameWayJudge):
 
     # --- users --------------------------------------------------------------------------------------------------------
 
-    def hit(self, process: ParticipantLife, job: str) -> None:
-        """Record that an acknowledged cancellation matched this job."""
-        if not process.machine.router.is_here(self.cancels.jobs[job].agent):
-            return  # the manual's limit: the order follows its agent to the next host, where the turn may begin first
-        self._hits[job] = process.name, process.ghost.incarnation
-        self.cancels.hit(job)
-
     def question_listed(self, text: str, token: str) -> None:
         """Check that a listed question has kept its id."""
         first = self._questions.setdefault(text, token)
@@ -150,7 +144,7 @@ class MixedJudge(SameWayJudge):
     def replied(self, process: ParticipantLife, job: str, reply: bytes) -> None:
         """Record the reply that a user received."""
         process.cluster.probes.hit("mixed.replied")
-        self._replies[job] = msgspec.msgpack.decode(reply), process.ghost.incarnation
+        self._replies[job] = _Reply(msgspec.msgpack.decode(reply), process.ghost.incarnation, process.now)
 
     # --- the end ------------------------------------------------------------------------------------------------------
 
@@ -165,12 +159,27 @@ class MixedJudge(SameWayJudge):
         Raises:
             Violation: I45, I47.
         """
-        for job, (reply, incarnation) in self._replies.items():
-            # With turn logs a rollback may undo replies. I31 judges whether there was a reason for it.
-            excused = self._options.turns and incarnation < self._cluster.oracles.history.incarnation
-            if replies.get(job) != reply and not excused:
-                raise Violation("I45", f"an answer is undone: {job} had {reply!r}, and has {replies.get(job)!r}")
+        for job, reply in self._replies.items():
+            if replies.get(job) != reply.text and not self._reply_may_be_undone(job, reply):
+                raise Violation("I45", f"an answer is undone: {job} had {reply.text!r}, and has {replies.get(job)!r}")
         self.cancels.check_end(ends)
+
+    def _reply_may_be_undone(self, job: str, reply: _Reply) -> bool:
+        """Whether a later rollback restored the job's agent from a cut that precedes the reply.
+
+        This needs turn logs: without them, a reply waits for an epoch. I31 checks that the rollback was justified.
+        """
+        if not self._options.turns:
+            return False
+        agent = self.cancels.jobs[job].agent
+        for incarnation, start in self._cluster.placements.begun.items():
+            if incarnation <= reply.incarnation:
+                continue
+            # Incarnation 0 selects the entire epoch, including the agents that stay suspended.
+            cuts = self._cluster.handovers.restored_cuts(start.epoch, 0).values()
+            if not any(agent in cut.states and cut.at > reply.at for cut in cuts):
+                return True
+        return False
 
 
 def _job_of(what: str) -> str:

@@ -144,7 +144,7 @@ def judge_growth(where: str, before: Part | None, agent: AgentSnapshot, fields: 
     if not may_be_rewritten:
         raise Violation(
             "L6",
-            f"{where}: its {before.base_keys} entries are rewritten, but only {touched} were touched since the last time",
+            f"{where}: its {before.base_keys} entries are rewritten, but only {touched} were touched",
         )
     # A rewrite may reproduce all base chunks, because unchanged segments have the same content.
     return part, "rewritten"

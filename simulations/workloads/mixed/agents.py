@@ -100,7 +100,7 @@ class Desk(Agent, kind="desk"):
         """Run the remaining rounds, and clean up after a cancellation as the manual recommends."""
         workload, judged, name = self._workload, self._workload.judged, work.name
         plan = draw_plan(workload.options, name)
-        job = judged.job_begins(self.life, name, 0 if plan.has_bug else ctx.attempt, ", ".join(map(str, plan.rounds)))
+        job = judged.job_begins(name, 0 if plan.has_bug else ctx.attempt, ", ".join(map(str, plan.rounds)))
         judged.check_balance(self.id, self.state_version, self.balance, self.ends.values())
         judged.require(self.ends.get(name) != DONE, "P7", f"a job is done twice: {name}")
         try:
