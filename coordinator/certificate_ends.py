@@ -64,7 +64,7 @@ def of_file(setting: str, path: Path, *, authorities: bool = False) -> Validity:
     except OSError as error:
         raise ConfigError(setting, f"{path} cannot be read: {error.strerror}") from None
     except ValueError:
-        raise ConfigError(setting, f"{path} holds no certificate in PEM") from None
+        raise ConfigError(setting, f"{path} contains no PEM certificate") from None
     deciding = (max if authorities else min)(certificates, key=lambda certificate: certificate.not_valid_after_utc)
     return Validity(str(path), deciding.not_valid_before_utc.timestamp(), deciding.not_valid_after_utc.timestamp())
 

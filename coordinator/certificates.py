@@ -171,7 +171,7 @@ def _authority(folder: Path, cluster: str, now: datetime.datetime) -> tuple[x509
                 "keys", f"ca.pem or ca.key in {folder} is damaged or was not created by Cleancut"
             ) from None
         if not isinstance(key, EllipticCurvePrivateKey):
-            raise ConfigError("keys", f"{folder / 'ca.key'} is not a key that this program made")
+            raise ConfigError("keys", f"{folder / 'ca.key'} is not a key created by Cleancut")
         return certificate, key
     key = _new_key()
     name = _name(f"{cluster} coordinators")

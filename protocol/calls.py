@@ -46,8 +46,8 @@ NO_REPLY: Final = "no-reply"
 ELSEWHERE: Final = "elsewhere"
 """The participant that was asked does not have it."""
 NO_REPLY_REASON: Final = (
-    "the input was taken before, and no reply is kept: it was not sent as a call, "
-    "its reply has made room for newer ones, its dead letter was dropped, or its agent was renamed or forgotten"
+    "the input was already accepted, and no reply is kept: it was not sent as a call, "
+    "its reply was evicted by newer ones, its dead letter was dropped, or its agent was renamed or forgotten"
 )
 
 

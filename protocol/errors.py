@@ -41,7 +41,7 @@ def describe(error: BaseException) -> str:
     try:
         text = " ".join(str(error).split())
     except Exception:  # noqa: BLE001 - a user's __str__ may raise anything, and the message must go somewhere
-        text = "(its text cannot be had)"
+        text = "(its message is unavailable)"
     shown = f"{type(error).__name__}: {text}" if text else type(error).__name__
     return shown if len(shown) <= 500 else shown[:497] + "..."
 

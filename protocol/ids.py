@@ -123,7 +123,11 @@ def savepoint_name(text: object) -> str:
     """
     name = check_name("savepoint", text)
     if SAVEPOINT_PATTERN.fullmatch(name) is None:
-        means = "a word that names an epoch already" if name in EPOCH_WORDS else "it reads as an epoch's number"
+        means = (
+            "this word is reserved for selecting an epoch"
+            if name in EPOCH_WORDS
+            else "it would be read as an epoch number"
+        )
         raise IllegalName("savepoint", text, means)
     return name
 
@@ -146,9 +150,9 @@ def agent_id(text: object) -> AgentId:
     if match := re.search(f"[{_NOT_IN_NAMES}]", name):
         why = f"a name cannot hold {match[0]!a}; encode it, with urllib.parse.quote(name, safe='') for instance"
     elif not 0 < len(name.encode()) <= AGENT_NAME_BYTES_MAX:
-        why = f"a name has 1 to {AGENT_NAME_BYTES_MAX} bytes in UTF-8"
+        why = f"a name must have 1 to {AGENT_NAME_BYTES_MAX} bytes in UTF-8"
     else:
-        why = "a name does not begin or end with a space, and is not . or .."
+        why = "a name must not begin or end with a space, or be . or .."
     raise IllegalName("agent", text, why)
 
 

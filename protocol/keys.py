@@ -225,7 +225,7 @@ def _advice(secret: bytes) -> str:
         problem = "has a line end or blanks around its pass phrase"
     else:
         return SAME_FILE
-    return f"the secret file here {problem}, and that counts: {SAME_FILE}"
+    return f"the secret file here {problem}, which changes the secret: {SAME_FILE}"
 
 
 def check_secret(secret: bytes, where: str) -> None:

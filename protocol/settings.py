@@ -60,7 +60,7 @@ def read_text(name: str, value: object) -> str:
     if isinstance(value, os.PathLike):
         return os.fsdecode(value)
     if not isinstance(value, str) or not bare(value):
-        raise ConfigError(name, f"must be a text, not {repr(value)[:200]}")
+        raise ConfigError(name, f"must be a string, not {repr(value)[:200]}")
     return bare(value)
 
 
@@ -213,7 +213,7 @@ def read_api_address(name: str, value: object) -> tuple[str, int, bool]:
     text = bare(str(value)).rstrip("/")
     host, port = read_address(name, re.sub(r"(?i)^https?://", "", text))
     if port == 0:
-        raise _refusal(name, value, "is not host:port: nothing is reached at port 0")
+        raise _refusal(name, value, "is not host:port: cannot connect to port 0")
     return host, port, text.lower().startswith("https://")
 
 

@@ -94,7 +94,7 @@ def new_grant(
     if (kinds or agent) and role != "client":
         raise ConfigError("role", f"only a client's token is bound to kinds or to an agent, not that of a {role}")
     if kinds and agent:
-        raise ConfigError("agent", "a token is bound to kinds or to one agent, not to both")
+        raise ConfigError("agent", "a token can be bound to kinds or to one agent, not to both")
     if len(kinds) > KINDS_MAX or not all(isinstance(kind, str) and NAME_PATTERN.fullmatch(kind) for kind in kinds):
         raise ConfigError("kind", f"give up to {KINDS_MAX} kinds, each the part of an agent id before the slash")
     try:

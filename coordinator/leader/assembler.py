@@ -302,7 +302,7 @@ def _foreign(
         if actual != expected:
             return f"the local snapshot of {member.id} is of {field} {actual}, not {expected}"
     if agents_match is not None:
-        return None if agents_match else f"the local snapshot of {member.id} holds other agents than are placed there"
+        return None if agents_match else f"the local snapshot of {member.id} does not match the agents assigned to it"
     hosted = {agent.id for agent in snapshot.agents if agent.id not in member.shards}
     placed = set(member.agents)
     if hosted != placed:

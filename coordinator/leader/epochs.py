@@ -217,7 +217,7 @@ class Epochs:
         if record.state == SEALED and event.digest != record.manifest:
             # Assembly is deterministic, so another build or secret may have produced the sealed manifest. Only the
             # sealed bytes may ever be stored (invariant I9).
-            notes.refused("", f"the manifest made here is {event.digest}, but {record.manifest} is sealed", now)
+            notes.refused("", f"the rebuilt manifest is {event.digest}, but {record.manifest} is sealed", now)
             return
         notes.assembled = event
         self._known.assembled(event)

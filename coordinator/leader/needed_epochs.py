@@ -34,7 +34,7 @@ def held(ledger: Ledger, bases: Mapping[int, int], *, given_up: Collection[int] 
             newest.setdefault(
                 tuple(member.snapshot for member in record.members.values()) or record.epoch, record.epoch
             )
-    fallbacks = dict.fromkeys(newest.values(), "a crash goes back to it if a newer one is damaged")
+    fallbacks = dict.fromkeys(newest.values(), "crash recovery rolls back to it if a newer one is damaged")
     return {**built_on(ledger, bases), **fallbacks, **ledger.retirement.protected()}
 
 

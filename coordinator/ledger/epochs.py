@@ -220,7 +220,7 @@ class Epochs:
             return self.not_known(command.epoch)
         if record.state in (SEALED, COMMITTED):
             return no(
-                "sealed", f"epoch {record.epoch} is {record.state}: it is not aborted any more", state=record.state
+                "sealed", f"epoch {record.epoch} is {record.state}: it can no longer be aborted", state=record.state
             )
         if record.state == ABORTED:
             return no("ended", f"epoch {record.epoch} is aborted already", state=record.state)

@@ -85,7 +85,7 @@ class Handovers:
         if isinstance(record, dict):
             return record
         if command.topology != state.topology.version or record.hands_over or record.releasing:
-            return no("topology-changed", f"{record.id} has another topology by now, or is about to")
+            return no("topology-changed", f"{record.id} has a different topology now, or a change is pending")
         # Some shards must stay: `kept_with` infers from them that the member has kept other senders' messages.
         if command.shards - record.shards or not record.shards - command.shards:
             return no("foreign", f"{record.id} can release only shards that it has, and not all of them")
@@ -198,7 +198,7 @@ class Handovers:
         if incarnation != state.incarnation or not state.incarnation_begun:
             return no("incarnation-changed", f"the cluster is in incarnation {state.incarnation}")
         if record.state != MEMBER or all(member.session != session for member in state.topology.members):
-            return no("topology-stale", f"{record.id} is no member of topology {state.topology.version}")
+            return no("topology-stale", f"{record.id} is not a member of topology {state.topology.version}")
         return record
 
     # --- rollbacks ----------------------------------------------------------------------------------------------------

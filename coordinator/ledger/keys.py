@@ -89,4 +89,4 @@ class Keys:
 
 
 def _full() -> Result:
-    return no("too-many-keys", f"{KEYS_MAX} names have tokens that have not ended")
+    return no("too-many-keys", f"{KEYS_MAX} names have unexpired tokens, which is the limit")

@@ -234,7 +234,9 @@ class Ledger:
             if recorded is not None:
                 return recorded
             if number <= client.floor:
-                return to_ascii_json(no("stale-id", f"command {number} of {client_name} was answered and forgotten"))
+                return to_ascii_json(
+                    no("stale-id", f"command {number} of {client_name} was already applied, and its result has expired")
+                )
         result = self._fenced(command) or self._execute(command)
         text = to_ascii_json(result)
         if not result["ok"] and result["code"] == "stale-term" and command.term < self.state.term:
@@ -430,7 +432,7 @@ class Ledger:
         if state.identity:
             return yes(outcome="duplicate")
         if state.session or state.epoch or state.rollbacks:
-            return no("not-new", "something has happened in this cluster: it is known by its name for good")
+            return no("not-new", "this cluster is already in use, so it cannot be given an identity")
         state.identity = command.identity
         self._take(state)
         return yes(outcome="identified")
@@ -440,7 +442,7 @@ class Ledger:
         if state.origin is not None:
             return yes(outcome="duplicate", epoch=state.origin.epoch)
         if state.epoch or state.rollbacks or state.topology.version:
-            return no("not-new", "something has happened in this cluster: it cannot become a fork any more")
+            return no("not-new", "this cluster is already in use, so it cannot become a fork")
         state.origin = OriginRecord(
             cluster=command.origin_cluster,
             epoch=command.epoch,
@@ -525,11 +527,11 @@ def parse_result(text: str) -> Result:
 def _decode(text: object) -> Command | Result:
     """The command, or the error result."""
     if not isinstance(text, str):
-        return no("malformed", f"a command is text, not {type(text).__name__}")
+        return no("malformed", f"a command must be a string, not {type(text).__name__}")
     if len(text) > COMMAND_BYTES_MAX:
-        return no("malformed", f"command of {len(text)} characters; at most {COMMAND_BYTES_MAX} are taken")
+        return no("malformed", f"command of {len(text)} characters; at most {COMMAND_BYTES_MAX} are allowed")
     if not text.isascii():
-        return no("malformed", "a command is ASCII")
+        return no("malformed", "a command must be ASCII")
     try:
         command = _commands.decode(text)
     except (msgspec.MsgspecError, UnicodeError, RecursionError, ValueError) as error:

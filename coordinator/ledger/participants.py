@@ -179,7 +179,7 @@ class Participants:
         if command.version != state.topology.version + 1:
             return no("topology-changed", f"the topology has version {state.topology.version}")
         if not self.topology_is_stale:
-            return no("topology-unchanged", f"topology {state.topology.version} has all who are wanted")
+            return no("topology-unchanged", f"topology {state.topology.version} already has all expected members")
         self._join_without_a_rollback()
         deal_new(state)
         self._forget_derived()

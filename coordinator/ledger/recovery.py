@@ -53,7 +53,7 @@ _NS_PER_NUMBER: Final = 100_000_000
 _LEAP_MIN: Final = 1_000
 """The increment for a counter that is already ahead of the time, because of a wrong clock."""
 _NAMED_MAX: Final = 3
-_CAUSE: Final = "`cleancut recover` has made the ledger anew"
+_CAUSE: Final = "`cleancut recover` has rebuilt the ledger"
 
 
 def numbers_of(state: LedgerState) -> Numbers:

@@ -79,7 +79,7 @@ class Registration:
             leap.missed = leap.missed or command.participant
         if known is not None and command.unfit is not msgspec.UNSET and self._counts(known, command.unfit.log):
             known.needs = command.unfit.why
-            kept = f"the log of {known.id} has turns that this code cannot go on from: {known.needs}"
+            kept = f"the log of {known.id} has turns that this code cannot resume from: {known.needs}"
             return yes(unfit=f"{kept}. {ways_out_of_unfit(command.unfit.log.line)}")
         excluded = self._taken_by_others(command)
         if isinstance(excluded, dict):

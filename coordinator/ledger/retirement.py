@@ -44,7 +44,7 @@ class Retirement:
             **needed_by_rules(state),
             **{part.epoch: f"it holds suspended agents of {part.participant}" for part in state.suspended},
             state.committed: "it is the newest",
-            self._lineage.recovery_epoch: "a crash goes back to it",
+            self._lineage.recovery_epoch: "crash recovery rolls back to it",
             **{savepoint.epoch: f"it is savepoint {name}" for name, savepoint in sorted(state.savepoints.items())},
         }
 

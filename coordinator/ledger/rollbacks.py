@@ -191,7 +191,7 @@ class Rollbacks:
         if command.incarnation != state.next_incarnation:
             return no("incarnation-changed", f"the cluster is in incarnation {state.incarnation}")
         if command.membership != state.membership:
-            return no("membership-changed", "who is live, or who hosts what, has changed since")
+            return no("membership-changed", "membership or agent placement has changed in the meantime")
         sealed = next((record.epoch for record in self._epochs.open() if record.state == SEALED), None)
         if sealed is not None:
             return no("sealed-open", f"epoch {sealed} is sealed: its commit comes first", epoch=sealed)
@@ -201,7 +201,7 @@ class Rollbacks:
         if command.epoch and (base is None or not base.kept):
             return no("not-committed", f"epoch {command.epoch} is {'not known' if base is None else base.fate}")
         if not (self._participants.live_count or command.deferred):
-            return no("no-members", "no participant is there to be restored")
+            return no("no-members", "there is no live participant to restore")
         return None
 
     def _note_over(self, command: RollbackCommand) -> None:

@@ -38,9 +38,9 @@ def needed_by_rules(state: LedgerState) -> dict[int, str]:
     """Epoch -> why a rule needs it."""
     reasons: dict[int, str] = {}
     for name, rule in sorted(state.rules.items()):
-        reasons |= dict.fromkeys(unjudged(state, rule), f"rule {name} has not been asked about it")
+        reasons |= dict.fromkeys(unjudged(state, rule), f"rule {name} has not been checked on it yet")
         if rule.held:
-            reasons[rule.held] = f"rule {name} has last held in it"
+            reasons[rule.held] = f"rule {name} last held in this epoch"
     return reasons
 
 
@@ -156,4 +156,4 @@ class Rules:
 
 
 def _no_rule(name: str) -> Result:
-    return no("no-rule", f"there is no rule {name}; `cleancut rules list` has all")
+    return no("no-rule", f"there is no rule {name}; see `cleancut rules list`")

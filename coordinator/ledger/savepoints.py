@@ -66,7 +66,7 @@ class Savepoints:
         if record is None:
             return self._epochs.not_known(command.epoch)
         if not record.kept:
-            return no("not-committed", f"epoch {record.epoch} is {record.fate}: only a committed one gets a name")
+            return no("not-committed", f"epoch {record.epoch} is {record.fate}: only a committed epoch can be named")
         if len(state.savepoints) >= SAVEPOINTS_MAX:
             return no("full", f"there are {len(state.savepoints)} savepoints; at most {SAVEPOINTS_MAX} are kept")
         state.savepoints[name] = SavepointRecord(epoch=record.epoch, pinned_at=command.at)

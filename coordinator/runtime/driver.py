@@ -474,15 +474,15 @@ class Driver:
 
         try:
             await self.in_thread(raise_now, threads=self._own_threads)
+        except TimeoutError:  # A subclass of OSError, so it must come first.
+            cause = f"no answer within {STORE_SECONDS_MAX:.0f} s"
         except (SnapshotError, OSError) as error:
             cause = str(error)
-        except TimeoutError:
-            cause = f"no answer within {STORE_SECONDS_MAX:.0f} s"
         else:
             self.feed(FenceRaised(fence=effect.fence, incarnation=effect.incarnation))
             return
         self.counts["store_failures"] += 1
-        log.warning("fence %s is not raised to incarnation %d: %s", effect.fence, effect.incarnation, cause)
+        log.warning("could not raise fence %s to incarnation %d: %s", effect.fence, effect.incarnation, cause)
         self.feed(FenceFailed(fence=effect.fence, incarnation=effect.incarnation, cause=cause))
 
     async def _read_epoch(self, effect: ReadEpoch) -> None:
@@ -575,7 +575,7 @@ class Driver:
             seconds: After that long the answer is ``unknown-outcome``.
         """
         if len(self._requests) >= REQUESTS_MAX:
-            return {"ok": False, "code": "busy", "sentence": f"{REQUESTS_MAX} requests wait already"}
+            return {"ok": False, "code": "busy", "sentence": f"{REQUESTS_MAX} requests are already pending"}
         self._request_number += 1
         request = f"r{self._request_number}"
         future: asyncio.Future[Result] = asyncio.get_running_loop().create_future()

@@ -217,7 +217,7 @@ class Service:
             try:
                 return await self.driver.in_thread(raise_both)
             except (SnapshotError, TimeoutError) as error:
-                log.warning("earlier versions of Cleancut are not kept out of this cluster's data yet: %s", error)
+                log.warning("could not yet mark this cluster's data to lock out earlier Cleancut versions: %s", error)
                 await asyncio.sleep(RAISE_AGAIN_SECONDS)
         return None
 
@@ -588,7 +588,7 @@ async def serve(config: CoordinatorConfig, *, owns_process: bool = False) -> int
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, service.signalled)
         if service.scheme == "http" and not is_loopback(config.http.host):
-            log.warning("the API at %s speaks HTTP: tokens can be read on the way unless a proxy adds TLS", address)
+            log.warning("the API at %s speaks HTTP: tokens can be read in transit unless a proxy adds TLS", address)
         print(f"coordinator {config.id} of {config.cluster} ready at {service.scheme}://{address}", flush=True)  # noqa: T201
         raising = asyncio.create_task(service.raise_formats(folder))
         code = await service.run_until_ended()

@@ -94,7 +94,9 @@ def handler(function: F | None = None, *, blocking: bool = False, read_only: boo
 
     def mark(function: F) -> F:
         if blocking and inspect.iscoroutinefunction(inspect.unwrap(function)):
-            raise TypeError(f"{function.__qualname__}: a handler with blocking=True is a plain def, not an async def")
+            raise TypeError(
+                f"{function.__qualname__}: a handler with blocking=True must be a plain def, not an async def"
+            )
         setattr(function, _MARK, True)
         setattr(function, _BLOCKING, blocking)
         setattr(function, _READ_ONLY, read_only)
@@ -237,7 +239,9 @@ class Agent:
                 raise TypeError(f"kind {cls.kind}: undo is {undo!r}; give a number of inputs up to {UNDO_TURNS_MAX}")
             cls.__cleancut_undo__ = undo
         if cls.__cleancut_undo__ and inspect.iscoroutinefunction(cls.on_undone):
-            raise TypeError(f"{cls.__qualname__}.on_undone is a plain def, not an async def: it runs between two turns")
+            raise TypeError(
+                f"{cls.__qualname__}.on_undone must be a plain def, not an async def: it runs between two turns"
+            )
         cls.__cleancut_kinds__ = (cls.kind, *(check_name("agent kind", old) for old in renamed_from))
         cls.__cleancut_migrations__ = migrations_of(cls)
         policy: object = cls.failure
@@ -352,7 +356,7 @@ def _undo_field() -> Keyed[str, bytes]:
 def _captures(cls: type[Agent]) -> bool:
     overridden = (cls.capture is not Agent.capture, cls.restore is not Agent.restore)
     if overridden[0] != overridden[1]:
-        raise TypeError(f"{cls.__qualname__}: capture and restore are implemented together")
+        raise TypeError(f"{cls.__qualname__}: capture and restore must be implemented together")
     if overridden[0] and (inspect.iscoroutinefunction(cls.capture) or inspect.iscoroutinefunction(cls.restore)):
         raise TypeError(f"{cls.__qualname__}: capture and restore must be plain functions: a snapshot cannot await")
     return overridden[0]

@@ -994,7 +994,7 @@ class Context:
         if step := IN_STEP.get():
             warn_once(
                 f"step {step} of an agent {self.self_id.partition('/')[0]} has called {method}. "
-                "A finished step does not run again, so that is lost if its turn runs again. "
+                "A finished step does not run again, so the call is lost if its turn runs again. "
                 "Return what is needed from the step, and call it in the handler"
             )
 

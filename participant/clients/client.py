@@ -381,7 +381,9 @@ class Client(GoingBack):
         try:
             body = {"answer": msgspec.Raw(msgspec.json.encode(value, enc_hook=model_json))}
         except Exception as error:  # noqa: BLE001 - a class's own code may raise anything
-            raise Unsavable("", "answer", type_name(value), f"JSON has no form for it: {describe(error)}") from None
+            raise Unsavable(
+                "", "answer", type_name(value), f"it cannot be encoded as JSON: {describe(error)}"
+            ) from None
         if not (token.isascii() and token.isalnum()):
             raise Refused("no-question", f"there is no question {token[:64]!a}")
         try:

@@ -62,7 +62,7 @@ NO_DIGEST: Final = bytes(HASH_BYTES)
 TOKENS_PER_BLOCK: Final = 512
 TOKEN_BLOCKS_MAX: Final = 64
 """Maximum blocks of tokens in an epoch: 32,768 tokens, or one megabyte."""
-CAME_OTHERWISE: Final = "this token came before with another target or message; use a new one"
+CAME_OTHERWISE: Final = "this token was already used with another target or message; use a new one"
 _IDS_AT_ONCE: Final = 64
 _TOKEN_BIT: Final = 0x80
 """This bit in the first byte of an outside message's id says that it came with a token."""
@@ -141,7 +141,7 @@ def decode_records(body: bytes, where: str) -> list[LogRecord]:
     try:
         return _records.decode(body)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise ObjectCorrupt("get", where, f"not an input log's records: {error}") from None
+        raise ObjectCorrupt("get", where, f"cannot decode input log records: {error}") from None
 
 
 class InputsMissing(RecoveryError):

@@ -153,7 +153,9 @@ def rule(
                 "name", f"invalid rule name {rule_name!r}: pass name= with up to 58 characters from a-z, 0-9 and . _ -"
             )
         if iscoroutinefunction(check):
-            raise ConfigError("rules", f"{rule_name} is async; a rule is a plain function, and runs on a thread")
+            raise ConfigError(
+                "rules", f"{rule_name} is async; a rule must be a plain function, because it runs on a thread"
+            )
         return Rule(check, rule_name, read, otherwise, duration_ns("timeout", timeout))
 
     return make if check is None else make(check)

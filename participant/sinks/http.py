@@ -238,7 +238,7 @@ def _usual_outcome(status: int, *, replayed: bool) -> str:
 
 
 def _in_doubt(key: str, why: str) -> Receipt:
-    return Receipt(Outcome.REFUSED, f"{IN_DOUBT}look at the service for the request with the key {key}; {why}")
+    return Receipt(Outcome.REFUSED, f"{IN_DOUBT}check the service for the request with the key {key}; {why}")
 
 
 async def _text(answer: aiohttp.ClientResponse) -> str:

@@ -49,7 +49,7 @@ class MemorySink:
         receipts = [self._take(output) for output in outputs]
         if self.failures_after:
             self.failures_after -= 1
-            raise SinkError(self.name, "told to lose the answer")
+            raise SinkError(self.name, "simulated loss of the response")
         return receipts
 
     def _take(self, output: SinkOutput) -> Receipt:

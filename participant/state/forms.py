@@ -286,7 +286,7 @@ class PickleForm:
         try:
             data = pickle_bytes(value)
         except Exception as error:  # noqa: BLE001 - a user's __reduce__ may raise anything
-            raise Unsavable(agent, path, type_name(value), f"cloudpickle refuses it: {error}") from None
+            raise Unsavable(agent, path, type_name(value), f"cloudpickle cannot serialize it: {error}") from None
         return check_size(data, len(data), agent, path)
 
     def again(self, value: Any, before: bytes, agent: str, path: str) -> bytes:  # noqa: ANN401 - of the declared type

@@ -225,7 +225,7 @@ class SendingEnd:
         """
         if not self.acknowledged_through <= number <= self.sent:
             raise RemoteProtocolError(
-                f"{self.channel}: resumed behind item {number}; {self.acknowledged_through} to {self.sent} are possible"
+                f"{self.channel}: resumed after item {number}; {self.acknowledged_through} to {self.sent} are possible"
             )
         self._hasher = blake3()
         for frame in (*self._frames, *self._queue):
@@ -275,7 +275,9 @@ class SendingEnd:
             return
         frames = self._frames
         if not frames or upto > frames[-1].last_seq:
-            raise RemoteProtocolError(f"{self.channel}: item {upto} was acknowledged, {self._left_through} had left")
+            raise RemoteProtocolError(
+                f"{self.channel}: item {upto} was acknowledged, {self._left_through} had been sent"
+            )
         self.acknowledged_through = upto
         while frames and frames[0].last_seq <= upto:
             size = len(frames.popleft().body)
@@ -414,9 +416,7 @@ class ReceivingEnd:
             RemoteProtocolError: Later items were already delivered; nothing is changed.
         """
         if number < self.received:
-            raise RemoteProtocolError(
-                f"{self.channel}: resumed behind item {number}, and {self.received} was handed on"
-            )
+            raise RemoteProtocolError(f"{self.channel}: resumed after item {number}, and {self.received} was handed on")
         self.base = number
         self._hasher = blake3()
 
@@ -439,7 +439,7 @@ class ReceivingEnd:
             return []
         last = first_seq + len(items) - 1
         if first_seq < 1:
-            raise RemoteProtocolError(f"{self.channel}: item number {first_seq}")
+            raise RemoteProtocolError(f"{self.channel}: invalid item number {first_seq}")
         if last <= self._accepted:
             # The sender does not know that we have them: say it again.
             self._counts["items_repeated"] += len(items)

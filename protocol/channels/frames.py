@@ -217,7 +217,7 @@ class FrameCodec:
         if tag != self._tag:
             raise MalformedFrame("frame of another cluster")
         if HEADER_BYTES + source_length + target_length + length + MAC_BYTES != size:
-            raise MalformedFrame(f"frame of {size} bytes does not have the length that its header says")
+            raise MalformedFrame(f"frame of {size} bytes does not match the length in its header")
         if not (incarnation and source_session and target_session):
             raise MalformedFrame("frame with incarnation or session 0")
         if kind == KIND_DATA:
@@ -255,7 +255,7 @@ class FrameCodec:
             mac = hasher.update(memoryview(frame)[:-MAC_BYTES]).digest(MAC_BYTES)
             if not hmac.compare_digest(mac, frame[-MAC_BYTES:]):
                 who = f"from {header.source} to {header.target}"
-                raise ForgedFrame(f"frame that says it is {who}: the MAC does not verify")
+                raise ForgedFrame(f"frame claiming to be {who}: the MAC does not verify")
         if known is None:
             if len(self._arriving) >= CHANNELS_REMEMBERED_MAX:
                 self._arriving.clear()

@@ -165,15 +165,15 @@ def _check_control(data: bytes, start: int, kind: int, length: int) -> None:
     """Refuse a marker or end that is not exactly one; `kind` is not a message's."""
     if kind == KIND_MARKER:
         if length != 8:
-            raise MalformedFrame(f"a marker of {length} bytes")
+            raise MalformedFrame(f"a marker of {length} bytes has an invalid length")
         if start + MARKER_ITEM_BYTES > len(data):
             raise MalformedFrame("a marker is cut short")
         epoch = int.from_bytes(data[start + ITEM_HEADER_BYTES : start + MARKER_ITEM_BYTES], "big")
         if not 1 <= epoch <= _EPOCH_MAX:
-            raise MalformedFrame(f"a marker of epoch {epoch}")
+            raise MalformedFrame(f"a marker of epoch {epoch} is out of range")
     elif kind == KIND_END:
         if length:
-            raise MalformedFrame(f"an end of {length} bytes")
+            raise MalformedFrame(f"an end-of-channel item has an invalid length of {length} bytes")
         if start + ITEM_HEADER_BYTES != len(data):
             raise MalformedFrame("items after the end")
     else:

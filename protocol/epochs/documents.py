@@ -288,7 +288,7 @@ def _decode(
     layered: Callable[[bytes], _T] | None = None,
 ) -> _T:
     if len(data) > size_max:
-        raise ObjectCorrupt("get", name, f"{len(data)} bytes; at most {size_max} are read")
+        raise ObjectCorrupt("get", name, f"{len(data)} bytes; at most {size_max} can be read")
     try:
         document: _T | None = None
         if _SAYS_FORMAT in data:
@@ -304,7 +304,7 @@ def _decode(
             raise UnsupportedVersion(f"{name} has format version {version}; this build reads versions 1 and {LAYERED}")
         return decoder.decode(data) if document is None else document
     except (msgspec.MsgspecError, UnicodeDecodeError, ValueError, OverflowError) as error:
-        raise ObjectCorrupt("get", name, f"not one of our documents: {printable(error)}") from None
+        raise ObjectCorrupt("get", name, f"not a Cleancut document: {printable(error)}") from None
     except RecursionError:
         raise ObjectCorrupt("get", name, f"nested far deeper than {NESTING_MAX} levels") from None
 
@@ -327,7 +327,7 @@ def _snapshot_problem(snapshot: LocalSnapshot) -> str | None:
 
 def _agent_problem(agent: AgentSnapshot) -> str | None:
     names = [field.name for field in agent.fields]
-    return f"agent {agent.id}: a field comes twice" if len(set(names)) != len(names) else None
+    return f"agent {agent.id}: a field appears twice" if len(set(names)) != len(names) else None
 
 
 def _manifest_problem(manifest: Manifest) -> str | None:
@@ -342,5 +342,5 @@ def _manifest_problem(manifest: Manifest) -> str | None:
 def _order_problem(what: str, keys: Sequence[Any]) -> str | None:
     for earlier, later in pairwise(keys):
         if earlier >= later:
-            return f"{what}: {later!r} comes after {earlier!r}; they must be sorted and each come once"
+            return f"{what}: {later!r} comes after {earlier!r}; they must be sorted and unique"
     return None

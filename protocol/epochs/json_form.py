@@ -57,7 +57,7 @@ def from_json(text: bytes, name: str) -> bytes:
         parts = [_of_line(line) for line in text.split(b"\n") if line]
         return parts[0] if len(parts) == 1 else _joined(parts)
     except (msgspec.MsgspecError, ValueError, TypeError, LookupError, OverflowError, RecursionError) as error:
-        raise ObjectCorrupt("get", name, f"not JSON of a value: {printable(error)}") from None
+        raise ObjectCorrupt("get", name, f"not a valid JSON-encoded value: {printable(error)}") from None
 
 
 def _of_line(line: bytes) -> bytes:

@@ -178,7 +178,7 @@ def decode_head(data: bytes, name: str, decode: Callable[[bytes], Head] | None =
     """The head of an object. Its layer is not touched."""
     head = _decoded(decode or _head.decode, next(_frames(data, name), b""), name)
     if head.snapshot.format != LAYERED or head.snapshot.agents:
-        raise ObjectCorrupt("get", name, f"its head is not one of format {LAYERED}")
+        raise ObjectCorrupt("get", name, f"its header does not have format {LAYERED}")
     return head
 
 
@@ -227,7 +227,7 @@ def _patched(old: bytes, patch: Patch, size_max: int, name: str) -> bytes:
     copies = [part for part in patch if not isinstance(part, bytes)]
     in_bounds = all(start <= end <= len(old) for start, end in copies)
     if not in_bounds or sum(end - start for start, end in copies) > size_max:
-        raise ObjectCorrupt("get", name, "a patch does not fit the record below it")
+        raise ObjectCorrupt("get", name, "a patch does not apply to its base record")
     return b"".join([part if isinstance(part, bytes) else old[part[0] : part[1]] for part in patch])
 
 
@@ -255,4 +255,4 @@ def _decoded(decode: Callable[[bytes], _T], data: bytes, name: str) -> _T:
     try:
         return decode(data)
     except (msgspec.MsgspecError, ValueError, OverflowError, RecursionError) as error:
-        raise ObjectCorrupt("get", name, f"not one of our documents: {printable(error)}") from None
+        raise ObjectCorrupt("get", name, f"not a Cleancut document: {printable(error)}") from None

@@ -429,7 +429,7 @@ class PackReader:
     def _read_index(self) -> dict[Digest, PackEntry]:
         size = self._source.size()
         if not _HEADER.size + _FOOTER.size <= size <= PACK_BYTES_MAX + _CHUNKS_MAX * _ENTRY.size:
-            raise self._corrupt(f"{size} bytes cannot be a pack")
+            raise self._corrupt(f"{size} bytes is not a valid size for a pack")
         check, start, count, version, end = _FOOTER.unpack(self._source.read(size - _FOOTER.size, _FOOTER.size))
         if end != _END_MAGIC:
             raise self._corrupt(f"expected {_END_MAGIC!r} at its end, found {end!r}: cut short, or not a pack")
@@ -648,5 +648,7 @@ class ChunkReader:
         wanted = list(refs)
         total = sum(ref.bytes for ref in wanted)
         if total > size_max:
-            raise ObjectCorrupt("get", "chunks", f"{len(wanted)} chunks of {total} bytes; at most {size_max} are read")
+            raise ObjectCorrupt(
+                "get", "chunks", f"{len(wanted)} chunks of {total} bytes; at most {size_max} can be read"
+            )
         return b"".join([self.read(ref) for ref in wanted])

@@ -153,7 +153,7 @@ class SleeperFile:
         if not len(index.offsets) - 3 == 2 * len(index.firsts) == 2 * len(index.dues) or not all(
             start < end <= directory for start, end in pairwise(index.offsets)
         ):
-            raise ObjectCorrupt("get", name, "the directory of a sleeper file does not fit its pages")
+            raise ObjectCorrupt("get", name, "the directory of a sleeper file does not match its pages")
         self.firsts = index.firsts
         self.dues = array("q", (max(-NEVER, min(NEVER, due)) for due in index.dues))
         self._offsets = array("q", index.offsets)

@@ -132,7 +132,7 @@ def snapshot_of(objects: Sequence[SnapshotObject]) -> LocalSnapshot:
         return head.snapshot
     records = records_of(objects)
     if layers.names_digest(layers.placed_by_name(head.snapshot, records)) != head.placed:
-        raise ObjectCorrupt("get", key, "its layers do not hold the agents that its head stands for")
+        raise ObjectCorrupt("get", key, "its layers do not contain the agents that its head describes")
     tokens, sleepers = records.pop(layers.TOKENS, b""), records.pop(layers.SLEEPERS, b"")
     snapshot = replace(
         head.snapshot,

@@ -130,7 +130,9 @@ class Archive:
         except (tarfile.TarError, ValueError):
             member, canonical = None, False
         if member is None or not canonical:
-            self._refuse(f"it is damaged at byte {offset}" if offset else "it is no archive of `cleancut epoch export`")
+            self._refuse(
+                f"it is damaged at byte {offset}" if offset else "it is not an archive from `cleancut epoch export`"
+            )
         end, padding = offset + _BLOCK + member.size, -member.size % _BLOCK
         if os.pread(self._descriptor, padding, end) != bytes(padding):
             self._refuse(f"it is damaged or cut short in {printable(member.name)}")
@@ -176,12 +178,14 @@ class Archive:
 
     def get(self, key: str, *, size_max: int) -> bytes:
         if self.size(key) > size_max:
-            raise ObjectCorrupt("get", key, f"{self.size(key)} bytes; at most {size_max} are read")
+            raise ObjectCorrupt("get", key, f"{self.size(key)} bytes; at most {size_max} can be read")
         return self.get_range(key, 0, self.size(key))
 
     def get_range(self, key: str, offset: int, length: int) -> bytes:
         if not 0 <= offset <= offset + length <= self.size(key):
-            raise ObjectCorrupt("get", key, f"{length} bytes from {offset} are wanted, and it has {self.size(key)}")
+            raise ObjectCorrupt(
+                "get", key, f"{length} bytes from {offset} were requested, but the object has {self.size(key)}"
+            )
         return os.pread(self._descriptor, length, self._places[key].offset + offset)
 
     def list(self, prefix: str) -> Iterator[str]:

@@ -69,12 +69,12 @@ class CachingReader:
 
     def put(self, key: str, data: bytes) -> PutResult:
         """Refused."""
-        raise StoreError("put", key, "the store is open for reading")
+        raise StoreError("put", key, "the store is open read-only")
 
     def replace(self, key: str, data: bytes) -> None:
         """Refused."""
-        raise StoreError("replace", key, "the store is open for reading")
+        raise StoreError("replace", key, "the store is open read-only")
 
     def delete(self, key: str) -> None:
         """Refused."""
-        raise StoreError("delete", key, "the store is open for reading")
+        raise StoreError("delete", key, "the store is open read-only")

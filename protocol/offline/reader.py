@@ -244,7 +244,9 @@ class EpochReader:
         if index < len(agents) and agents[index].id == agent:
             return agents[index]
         raise ObjectCorrupt(
-            "get", snapshot_key(self._digests[host]), f"the manifest places agent {agent} there; it is not"
+            "get",
+            snapshot_key(self._digests[host]),
+            f"the manifest places agent {agent} there, but the snapshot lacks it",
         )
 
     def state(self, agent: str) -> AgentState:

@@ -85,7 +85,7 @@ def wanted_by(query: Mapping[str, str]) -> Wanted:
 
     since, until = number("since_ms", 0) * 1000, number("until_ms", NO_END // 1000) * 1000 + 999
     if since > until:
-        raise ConfigError("since", "it is later than until")
+        raise ConfigError("since", "must not be later than until")
     return Wanted(
         state=state,
         kind=kind,

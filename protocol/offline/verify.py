@@ -250,7 +250,7 @@ class _Run:
         self._expect("manifest", "the Merkle root does not match its members and channels", root, manifest.merkle_root)
         cluster = self._cluster_of_store()
         if cluster is not None:
-            self._expect("foreign", "the manifest is of another cluster", cluster, manifest.cluster)
+            self._expect("foreign", "the manifest belongs to another cluster", cluster, manifest.cluster)
         if self._chain:
             self._note_chain(manifest)
 

@@ -37,13 +37,13 @@ def rename_problem(
     targets: dict[str, str] = {}
     for old, new in sorted(renames.items()):
         if old == new:
-            return f"{old} is to be mapped to itself"
+            return f"{old} cannot be mapped to itself"
         if old in on_demand or new in on_demand:
             return f"{old} cannot become {new}: agents on demand keep their names, which determine their shards"
         if old not in agents:
             return f"the epoch holds no agent {old} that could become {new}"
         if new in targets:
-            return f"{targets[new]} and {old} are both to become {new}"
+            return f"{targets[new]} and {old} are both mapped to {new}"
         targets[new] = old
         if new in agents and new not in renames:
             return f"{old} cannot become {new}: the epoch holds an agent of that name"

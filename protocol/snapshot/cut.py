@@ -161,11 +161,11 @@ def check_channel(channel: ChannelId, outgoing: OutgoingCut | None, incoming: In
         return Violation(kind=kind, channel=channel, sent=sent, received=received, number=number, detail=detail)
 
     if outgoing is None or incoming is None or sent is None or received is None:
-        missing = f"{channel.source} says nothing of it" if outgoing is None else f"{channel.target} never closed it"
+        missing = f"{channel.source} did not report it" if outgoing is None else f"{channel.target} never closed it"
         return violation("incomplete", None, missing)
     closed_at, items = incoming.closed_at, incoming.items
     if min(sent, received, closed_at, items, incoming.messages) < 0 or incoming.messages > items:
-        return violation("incomplete", None, "the counts that were reported cannot be counts")
+        return violation("incomplete", None, "the reported counts are invalid")
     if received > sent:
         return violation("orphan", sent + 1, "received before the cut, sent after it")
     if closed_at > sent:

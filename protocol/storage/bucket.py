@@ -138,7 +138,9 @@ class BucketStore:
                 if unread.status != 404:
                     raise (unread if refused else failure) from None
                 if refused:
-                    raise RequestFailed("put", key, "the key was taken, and is free again", definite=False) from None
+                    raise RequestFailed(
+                        "put", key, "the object existed, but was deleted concurrently", definite=False
+                    ) from None
                 raise failure from None
             if not same:
                 raise ObjectConflict("put", key, f"{self.url}/{path} holds other bytes already") from None

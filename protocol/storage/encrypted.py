@@ -126,7 +126,7 @@ class EncryptedStore:
             except ObjectCorrupt:
                 if (header := self._header(key)) == used:
                     raise
-        raise StoreError("get", key, "it is replaced again and again while it is read")
+        raise StoreError("get", key, "the object was repeatedly replaced while being read")
 
     def size(self, key: str) -> int:
         header = self._header(key) if key.startswith(PREFIXES) else None
@@ -203,7 +203,9 @@ class EncryptedStore:
 
     def _range(self, key: str, header: _Header, offset: int, length: int) -> bytes:
         if not 0 <= offset <= offset + length <= header.size:
-            raise ObjectCorrupt("get", key, f"{length} bytes from {offset} are wanted, and it has {header.size}")
+            raise ObjectCorrupt(
+                "get", key, f"{length} bytes from {offset} were requested, but the object has {header.size}"
+            )
         first, skipped = divmod(offset, BLOCK_BYTES)
         start = _stored_size(first * BLOCK_BYTES)
         end = _stored_size(min(header.size, _blocks(offset + length) * BLOCK_BYTES))
@@ -226,7 +228,7 @@ def _parsed(key: str, start: bytes) -> _Header | None:
     if not start.startswith(ENCRYPTED):
         return None
     if blake3(start[: _FIELDS.size]).digest(_CHECK_BYTES) != start[_FIELDS.size :]:
-        raise ObjectCorrupt("get", key, "the header of its encryption is damaged")
+        raise ObjectCorrupt("get", key, "its encryption header is damaged")
     _, key_id, _, size = _FIELDS.unpack_from(start)
     return _Header(start, key_id.hex(), size)
 

@@ -249,7 +249,7 @@ def _parse(part: str) -> tuple[str, _Armed]:
         )
     point = match["point"]
     if point not in POINTS:
-        raise ConfigError(VARIABLE, f"there is no point {point!a}; there are {', '.join(POINTS)}")
+        raise ConfigError(VARIABLE, f"unknown failpoint {point!a}; there are {', '.join(POINTS)}")
     number = 0
     if match["errno"]:
         number = getattr(errno, match["errno"], 0)

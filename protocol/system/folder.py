@@ -84,7 +84,7 @@ def read_description(setting: str, folder: Path, *, also_moved: bool = False) ->
     for name in ("cluster", "secret_file", "store", "ca", "participant", "durability", "grown_into"):
         value = document.get(name)
         if value is not None and not (isinstance(value, str) and value):
-            raise ConfigError(setting, f"{str(path)!a}: {name} must be a text")
+            raise ConfigError(setting, f"{str(path)!a}: {name} must be a string")
         if value and name in {"cluster", "participant", "durability"}:
             document[name] = bare(value)
     for name in ("cluster", "secret_file", "store", "participant") if document.get("embedded") else ():

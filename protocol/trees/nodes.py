@@ -107,7 +107,7 @@ def _read(get: Get, name: Digest, form: bytes) -> bytes:
     if digest(blob) != name:
         raise ObjectCorrupt("get", name, "this blob of a workspace does not match its digest")
     if blob[:1] != form:
-        raise ObjectCorrupt("get", name, "this blob of a workspace does not have the form that its entry says")
+        raise ObjectCorrupt("get", name, "this blob of a workspace does not match the format in its entry")
     return blob[1:]
 
 
@@ -139,7 +139,7 @@ def listing(get: Get, tree: Digest, depth: int = 0) -> dict[bytes, TreeEntry]:
         ObjectCorrupt: As from every reader here, beside what `get` raises.
     """
     if depth > WORKSPACE_DEPTH_MAX:
-        raise ObjectCorrupt("get", tree, f"a workspace has at most {WORKSPACE_DEPTH_MAX} folders within each other")
+        raise ObjectCorrupt("get", tree, f"a workspace has at most {WORKSPACE_DEPTH_MAX} levels of nested folders")
     entries, last = {}, b""
     for entry in _list(get, tree):
         name = entry.name

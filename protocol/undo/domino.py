@@ -88,7 +88,7 @@ class Domino:
 
     async def _forward(self) -> list[Place]:
         own, places = self._views[self._root], []
-        prefix = f"has gone back together with {self._root}, and"
+        prefix = f"was undone together with {self._root}, and"
         for agent in (name for name in own.together if name != self._root):
             if (view := await self._view(agent)) is None:
                 self._tie(agent, None, f"{prefix} {self._silent[agent]}")

@@ -185,7 +185,7 @@ class EpochHistory:
         if abort is None or not (abort.cause and abort.phase):
             raise Violation("P4", f"epoch {number} is abandoned without phase and cause")
         without_cause = abort.phase == "manifest" and number not in self._cluster.rotten_reads
-        if without_cause and "forsaken" not in abort.cause and not _is_of_later_format(store.durable(key)):
+        if without_cause and "was abandoned" not in abort.cause and not _is_of_later_format(store.durable(key)):
             raise Violation("P4", f"epoch {number} is abandoned although all that was read is right: {abort.cause}")
         self.states[number] = "aborted"
         self.forsaken[number] = None

@@ -542,7 +542,7 @@ def test_at_a_coordinator_a_viewer_on_a_dark_phone_sees_all_as_text_and_changes_
         page.emulate_media(color_scheme="dark")
         for token, answer in (
             ("é", "not a token"),
-            ("x", "not one of this cluster"),
+            ("x", "not valid for this cluster"),
             (keys.token("participant"), "may not"),
         ):
             page.get_by_label("Token").fill(token)

@@ -173,7 +173,7 @@ async def test_messages_that_come_twice_wrong_answers_and_all_ends(rig, worker):
     twins = await asyncio.gather(*(each.send("hello", "m1", contextId="c") for each in (one, other)))
     assert twins[0] == twins[1]
     assert standing(await one.send("again", contextId="c")) == ("completed", "desk/a2a::c has heard ['hello', 'again']")
-    with error("InvalidParams", "came before"):
+    with error("InvalidParams", "already used"):
         await one.send("goodbye", "m1", contextId="c")
     with error("UnsupportedOperation", "no open question"):
         await one.send("more", taskId=twins[0]["id"])

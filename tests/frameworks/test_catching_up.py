@@ -192,7 +192,7 @@ async def two_in_doubt(folder, how):
         if (
             how == "early"
             and asked
-            and any("is parked when" in each.getMessage() for each in log.buffer)
+            and any("will be parked once" in each.getMessage() for each in log.buffer)
             and not early.is_set()
         ):
             other = "tool milk" if asked == ["tool tea"] else "tool tea"

@@ -170,5 +170,5 @@ def test_any_wrong_byte_of_an_object_gives_a_snapshot_or_a_clear_error():
 def test_a_patch_may_not_reach_beyond_its_record():
     ((name, data),) = World(1).commit().new.items()
     wrong = layers.encode_object(decode_object(data, name).head, layers.layer_frames([("a/b", (b"x", ((0, 2),)))]))
-    with pytest.raises(ObjectCorrupt, match="does not fit the record"):
+    with pytest.raises(ObjectCorrupt, match="does not apply to its base record"):
         layers.apply_layer({}, wrong, "object")

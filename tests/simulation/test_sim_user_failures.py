@@ -139,7 +139,7 @@ def test_a_failure_is_kept_beside_the_test_and_says_so(failed):
     assert stored.user.call == 2
     assert stored.build
     assert stored.digest
-    assert "user_report.py" not in ran.stdout, "the traceback ends in the user's own test"
+    assert "user_agents/report.py" not in ran.stdout, "the traceback ends in the user's own test"
 
 
 @pytest.mark.thorough(but=["."])

@@ -288,7 +288,7 @@ class Client:
         """One request to one coordinator. It ends in time, however slowly the other side sends."""
         remaining = end - time.monotonic()
         if remaining <= 0:
-            raise NoAnswer(place, "no time was left to ask it", asked=False)
+            raise NoAnswer(place, "timed out before it could be contacted", asked=False)
         connection = self._connection(place, min(remaining, CONNECT_SECONDS))
         late = threading.Event()
         try:

@@ -238,7 +238,7 @@ class AgentMessages:
         except ValueError:
             if not encoded:
                 raise
-            raise ApiError(400, "bad-value", "encoded is not base64") from None
+            raise ApiError(400, "bad-value", "the field 'encoded' is not base64") from None
 
         def make(session: int, number: int) -> Ingest:
             return Ingest(

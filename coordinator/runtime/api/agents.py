@@ -253,7 +253,7 @@ class AgentRequests:
         record = self._asking.host_of(agent)
         if agent in record.agents:
             hint = "only agents of hosts=[...] can be forgotten"
-            raise ApiError(409, "declared", f"a program has declared {agent} by its name", hint)
+            raise ApiError(409, "declared", f"{agent} is declared by name in a program", hint)
         done = document_of(record, await self._asking.ask(record, ForgetAgent(agent=agent)))
         forgotten = bool(done.get("count"))
         durable = done.get("durable") is True

@@ -61,7 +61,7 @@ class ReplyRequests:
     def room(self) -> Self:
         """Return a context manager that holds a slot for a waiting client. Raises 429 if none is free."""
         if self._waiting >= self._way.waiting_max:
-            text = f"{self._way.waiting_max} clients wait for replies"
+            text = f"{self._way.waiting_max} clients are already waiting for replies"
             raise ApiError(429, "overloaded", text, "try again, with the same token", headers={"Retry-After": "1"})
         return self
 

@@ -80,7 +80,7 @@ class RuleRequests:
 
 def _name(request: web.Request) -> str:
     if not RULE_PATTERN.fullmatch(name := request.match_info["rule"]):
-        raise ApiError(404, "no-rule", f"there is no rule {name[:80]!a}", "`cleancut rules list` has all")
+        raise ApiError(404, "no-rule", f"there is no rule {name[:80]!a}", "see `cleancut rules list`")
     return name
 
 

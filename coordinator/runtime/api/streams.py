@@ -105,7 +105,7 @@ class StreamRequests:
             return web.Response(status=204)
         if wait is not None:
             if self._pages >= PAGES_WAITING_MAX:
-                text = f"{PAGES_WAITING_MAX} clients wait for pages of streams"
+                text = f"{PAGES_WAITING_MAX} clients are already waiting for stream pages"
                 raise ApiError(429, "overloaded", text, "try again", headers={"Retry-After": "1"})
             self._pages += 1
             try:

@@ -88,7 +88,7 @@ class UndoRequests:
         """
         body = await read_object(request, {"to": str, "before": str, "timers": bool, "token": str})
         if "to" not in body:
-            raise ApiError(400, "bad-value", "to is needed: the id of the new agent")
+            raise ApiError(400, "bad-value", "the field 'to' is required: the id of the new agent")
         command = Copy(checked_agent(request.match_info["agent"]), body.get("before", ""), body.get("timers", True))
         return await self._answer(request, body["to"], command, body)
 

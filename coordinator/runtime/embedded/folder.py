@@ -113,7 +113,7 @@ class FolderCoordinator:
             self._socket = api_socket.bind(self._folder)
         except OSError as error:
             log.warning(
-                "%s takes no Unix socket, so `cleancut --dir` can only read its files, and clients need http=: %s",
+                "%s cannot hold a Unix socket, so `cleancut --dir` can only read its files, and clients need http=: %s",
                 self._folder,
                 error,
             )

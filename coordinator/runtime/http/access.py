@@ -177,7 +177,7 @@ def _check_token(
         raise refuse(
             401,
             "wrong-token",
-            "the token is not one of this cluster",
+            "the token is not valid for this cluster",
             "check with `cleancut doctor` that the secret file matches the cluster's exactly",
             WWW_Authenticate="Bearer",
         )

@@ -165,7 +165,11 @@ class Audit:
             if key != self._lost_key:  # each command is written twice; count it once
                 self.lost += 1
                 self._lost_key = key
-                log.log(logging.DEBUG if self.lost > 1 else logging.ERROR, "the audit loses entries: %s", self.trouble)
+                log.log(
+                    logging.DEBUG if self.lost > 1 else logging.ERROR,
+                    "audit entries are being dropped: %s",
+                    self.trouble,
+                )
             return
         self._unwritten[key] = entries
         if self._writer is None or self._writer.done():
@@ -179,7 +183,11 @@ class Audit:
             try:
                 await loop.run_in_executor(self._thread, self._write_now, key, entries)
             except Exception as error:  # noqa: BLE001 - a store of the user's may raise anything
-                log.log(logging.DEBUG if warned else logging.WARNING, "the audit waits for the store: %s", error)
+                log.log(
+                    logging.DEBUG if warned else logging.WARNING,
+                    "audit entries cannot be written to the store yet: %s",
+                    error,
+                )
                 self.trouble = str(error) or repr(error)
                 warned = True
                 # It goes to the end, so that one object that is refused does not hold up the others.

@@ -153,7 +153,9 @@ def errors_middleware(log: Logger) -> Any:  # noqa: ANN401 (aiohttp's middleware
             api_error = as_api_error(error)
             if api_error is None:
                 log.exception("request %s %s failed", request.method, request.rel_url.raw_path)
-                api_error = ApiError(500, "internal", "this process failed on this request", "its log has the cause")
+                api_error = ApiError(
+                    500, "internal", "internal error while handling this request", "its log has the cause"
+                )
             return error_answer(api_error)
 
     return answer_errors

@@ -137,7 +137,7 @@ class LeaderClient:
                 503,
                 "leader-unreachable",
                 f"the leader at {url} did not answer: {str(error) or type(error).__name__}",
-                "look at the status before you try again: it may have acted",
+                "check the status before retrying: the request may have taken effect",
                 headers={"Retry-After": "1"},
             ) from None
 
@@ -208,7 +208,11 @@ def was_passed_on(request: web.Request) -> bool:
 def no_leader() -> ApiError:
     """The answer while nobody leads."""
     return ApiError(
-        503, "no-leader", "no coordinator leads at the moment", "try again in a second", headers={"Retry-After": "1"}
+        503,
+        "no-leader",
+        "no coordinator is currently the leader",
+        "try again in a second",
+        headers={"Retry-After": "1"},
     )
 
 

@@ -147,7 +147,7 @@ def _document(response: web.StreamResponse | None) -> dict[str, Any]:
 
 def _outcome(response: web.StreamResponse | None, *, in_words: bool) -> str:
     if response is None:
-        return "broken off, the outcome is not known"
+        return "interrupted; the outcome is unknown"
     document = _document(response)
     if response.status < 400:
         keys = ("epoch", "state", "outcome", "count", "ok")

@@ -415,7 +415,7 @@ class ParticipantHub:
         self.admit()
         socket = web.WebSocketResponse(max_msg_size=CONTROL_BYTES_MAX, compress=False, autoping=True)
         if not socket.can_prepare(request):
-            raise ApiError(400, "not-a-websocket", "this address takes WebSocket upgrades only")
+            raise ApiError(400, "not-a-websocket", "this address accepts WebSocket upgrades only")
         await socket.prepare(request)
         moving = asyncio.Event()
         if request.transport is not None:
@@ -548,7 +548,7 @@ class ParticipantHub:
             connection.close(CLOSE_FLOOD, f"more than {MESSAGES_PER_SECOND} messages a second")
             return False
         if not isinstance(data, bytes):
-            return self._malformed(connection, "only binary messages are taken")
+            return self._malformed(connection, "only binary messages are accepted")
         try:
             message = decode_from_participant(data)
         except MalformedFrame as error:
@@ -612,7 +612,12 @@ class ParticipantHub:
 
     def _foreign(self, connection: Connection, session: int) -> bool:
         self.counts["foreign_session"] += 1
-        log.warning("connection %d (%a) spoke for session %d", connection.id, connection.participant[:64], session)
+        log.warning(
+            "connection %d (%a) sent a message for session %d, which it does not own",
+            connection.id,
+            connection.participant[:64],
+            session,
+        )
         connection.close(CLOSE_FOREIGN_SESSION, f"session {session} is not this connection's")
         return False
 

@@ -63,7 +63,7 @@ def check_text(command: str) -> None:
         ValueError: Empty, or not ASCII: the library chunks and inflates other text.
     """
     if not command or not command.isascii():
-        raise ValueError("a ledger command is non-empty ASCII text")
+        raise ValueError("a ledger command must be non-empty ASCII text")
     if len(command) > COMMAND_BYTES_MAX:
         raise LimitExceeded(f"a ledger command of {len(command)} bytes exceeds the limit of {COMMAND_BYTES_MAX}")
 
@@ -85,4 +85,4 @@ def check_entry(command: bytes) -> None:
         case (0, (str() as text,)) if text.isascii() and len(text) <= COMMAND_BYTES_MAX:
             return
         case _:
-            raise MalformedFrame("a log entry that is not a ledger command")
+            raise MalformedFrame("a log entry is not a ledger command")

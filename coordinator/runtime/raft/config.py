@@ -150,7 +150,7 @@ class RaftConfig:
                 "`cleancut keys init` and set tls.ca, tls.cert and tls.key",
             )
         if self.rejoin and not self.peers:
-            raise ConfigError("rejoin", "a group of one has nobody to catch up with")
+            raise ConfigError("rejoin", "a single coordinator has no peer to catch up from")
         if self.compact_entries < 2:
             raise ConfigError("compact_entries", "at least 2 entries must stay in the journal")
         if self.compact_seconds <= 0:

@@ -147,7 +147,7 @@ class Connection(asyncio.Protocol):
         if self._transport is None or self._closing:
             return
         if self._transport.get_write_buffer_size() > RAFT_SEND_BYTES_MAX:
-            self.abort("the peer does not read")
+            self.abort("the peer is not reading its messages")
             return
         self.spoke_at = self._loop.time()
         self._transport.write(data)

@@ -146,7 +146,7 @@ class RaftGroup:
             ConfigError: Port in use, certificates, folder in use by another process.
             CorruptJournal, CorruptSnapshot, StoreError: The folder must not be started from; the text says what to do.
         """
-        assert self._thread is None, "a group is started once"
+        assert self._thread is None, "a group can be started only once"
         self._service_loop = asyncio.get_running_loop()
         started: asyncio.Future[_Core] = self._service_loop.create_future()
         self._thread = threading.Thread(
@@ -487,7 +487,7 @@ class _Core:
             return
         # A disk error needs only a message for the operator. Anything else is a bug, and needs a traceback.
         trace = None if isinstance(error, StoreError) else error
-        logger.critical("coordinator %s: Raft ends: %s", self._config.id, error, exc_info=trace)
+        logger.critical("coordinator %s: Raft is stopping: %s", self._config.id, error, exc_info=trace)
         self._ended.set_result(None)
         self._deliveries.clear()
         self.transport.destroy()
@@ -671,7 +671,7 @@ def _call_all(functions: list[Callable[[], None]]) -> None:
             function()
         except Exception:
             # A bug in one callback must not keep the others from being called.
-            logger.exception("a callback of the service raised")
+            logger.exception("a Raft callback of the service raised an exception")
 
 
 def _set_result(future: asyncio.Future[Any], result: object) -> None:

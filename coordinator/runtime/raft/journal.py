@@ -164,7 +164,7 @@ def _batch_at(data: bytes, offset: int) -> _Batch | None:
         entries.append((body[position : position + size], entry_term))
         position += size
     if body[position:] != _END_MARK:
-        raise ValueError("its entries do not fill it")
+        raise ValueError("the batch length does not match its entries")
     return _Batch(keep, commit, term, vote, bool(rejoining), entries, start + length)
 
 
@@ -332,7 +332,7 @@ class DurableJournal:
             JournalPoisoned: A write has failed, now or earlier. This process must not send anything any more.
         """
         if self._poisoned:
-            raise JournalPoisoned("put", self._where, "an earlier write failed; the coordinator must end")
+            raise JournalPoisoned("put", self._where, "an earlier write failed; the coordinator must stop")
         if not self.dirty:
             return False
         try:
@@ -342,7 +342,7 @@ class DurableJournal:
             raise JournalPoisoned(
                 "put",
                 self._where,
-                f"{error.strerror}; nothing was acknowledged since, the coordinator must end",
+                f"{error.strerror}; nothing was acknowledged since, the coordinator must stop",
                 errno_name=_errno_name(error),
                 definite=False,
             ) from error

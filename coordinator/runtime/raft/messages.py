@@ -177,10 +177,10 @@ def _check_response(message: _ApplyCommandResponse) -> None:
 def _check_append(message: _AppendEntries) -> None:
     if message.serialized is not msgspec.UNSET:
         if message.entries is not msgspec.UNSET or message.prevLogIdx is not msgspec.UNSET:
-            raise MalformedFrame("an append that is both entries and snapshot")
+            raise MalformedFrame("an append request has both entries and a snapshot")
         return
     if message.entries is msgspec.UNSET or msgspec.UNSET in (message.prevLogIdx, message.prevLogTerm):
-        raise MalformedFrame("an append with neither entries nor snapshot")
+        raise MalformedFrame("an append request has neither entries nor a snapshot")
     for command, _, term in message.entries:
         if term > message.term:
             raise MalformedFrame("an append holds an entry of a later term")

@@ -61,7 +61,7 @@ def decode_members(command: bytes) -> Members:
     try:
         members = msgspec.json.decode(command[1:], type=Members)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise MalformedFrame(f"a log entry with unreadable members: {error}") from error
+        raise MalformedFrame(f"cannot decode the members in a log entry: {error}") from error
     if not members.having("voter"):
         raise MalformedFrame("a membership entry in the Raft log has no voter")
     return members

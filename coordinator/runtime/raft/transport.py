@@ -201,7 +201,7 @@ class TlsTransport(Transport):  # type: ignore[misc] # the library is untyped
                 connection.say_alive()
         for connection in list(self._unknown):
             if now - connection.heard_at > timing.handshake:
-                connection.abort(f"did not say who it is within {timing.handshake} s")
+                connection.abort(f"did not identify itself within {timing.handshake} s")
 
     def connected(self, peer: CoordinatorId) -> bool:
         """Whether a peer's connection is up."""

@@ -173,7 +173,7 @@ class Turn(msgspec.Struct, eq=False):
             return None
         if handler.never_awaits:
             for _ in result.__await__():  # unlike `send`, this ends without an exception
-                raise LocalProtocolError(f"{handler.name} was found never to await, and did")
+                raise LocalProtocolError(f"{handler.name} awaited, although it was classified as never awaiting")
             return None
         if hasattr(result, "__await__"):
             return result  # type: ignore[no-any-return]  # a handler may also be a plain function that returns an awaitable

@@ -436,7 +436,7 @@ def encode_payload(payload: object, agent: str = "") -> bytes:
         schema = _schemas.get(type(payload)) or _schema_of(type(payload), agent)
     data = encode_plain(schema, payload, agent, "output")
     if holds_array(data):
-        raise Unsavable(agent, "output", type(payload).__qualname__, "sinks take no arrays: write .tolist()")
+        raise Unsavable(agent, "output", type(payload).__qualname__, "sinks do not accept arrays: write .tolist()")
     return data
 
 

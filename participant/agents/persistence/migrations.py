@@ -108,7 +108,7 @@ def migrations_of(cls: type) -> dict[int, Step]:
                 raise TypeError(f"{where}: versions start at 1, not {version!r}")
             if not 1 <= len(inspect.signature(function).parameters) <= 1 + inspect.iscoroutinefunction(function):
                 raise TypeError(
-                    f"{where}: a migration is a plain function of one argument, the state, "
+                    f"{where}: a migration must be a plain function of one argument, the state, "
                     "or `async def` of the state and ctx"
                 )
             other = by_version.get(version)

@@ -105,9 +105,7 @@ def read_schedule(schedule: float | str | timedelta, zone: str | tzinfo) -> Sche
             "hour, day, month, day of the week), such as '0 9 * * 1-5'"
         )
     if name != "UTC":
-        warn_of_reading(
-            f"every({schedule!r}): a period counts from now, so the zone {name} does nothing; give a cron line"
-        )
+        warn_of_reading(f"every({schedule!r}): a period starts now, so the zone {name} does nothing; give a cron line")
     return period, ""
 
 

@@ -181,7 +181,7 @@ class Driver(Wiring):
         last = not self.has_successor(error)
         if error is not None:
             if last:
-                log.error("participant %s ends: %s", self.id, error)
+                log.error("participant %s is stopping: %s", self.id, error)
             # A fenced participant must have no effect any more: no turn, no frame, no upload, no heartbeat.
             self.lifetime.closed = True
             self._loop_watch.stop()
@@ -441,7 +441,9 @@ class Driver(Wiring):
 
     def _announce_repeated(self, effect: AnnounceRepeated) -> None:
         message = effect.message[0]
-        log.debug("%s has had input %s, which comes again from %s", message.target, message.id.hex(), effect.source)
+        log.debug(
+            "%s has already received input %s, which was resent by %s", message.target, message.id.hex(), effect.source
+        )
 
     def _end_participant(self, effect: EndParticipant) -> None:
         if effect.reason:

@@ -102,7 +102,7 @@ class MissingAgents:
         if agent in self._router.suspended:
             detail += "; its participant has left"
         elif agent in self._router.moving:
-            detail += "; its shard is between two hosts"
+            detail += "; its shard is moving between hosts"
         return Alert(kind=MISSING_AGENT, agent=agent, count=senders.total(), sender=first, detail=detail)
 
 

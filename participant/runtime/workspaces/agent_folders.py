@@ -82,7 +82,7 @@ class AgentFolders:
         def ended(task: asyncio.Task[T]) -> None:
             del self.tasks[task]
             if not task.cancelled() and (error := task.exception()) is not None:
-                log.info("agent %s: work on its files has failed: %s", self.agent, describe(error))
+                log.info("agent %s: a workspace operation failed: %s", self.agent, describe(error))
             self.files.host.touch()
 
         task = contextvars.Context().run(asyncio.get_running_loop().create_task, work)

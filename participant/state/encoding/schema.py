@@ -754,7 +754,7 @@ def _lost(value: object, copy: object) -> str:
     if type(value) is type(copy):
         return f"its copy would differ{_advice(value)}"
     if copy is NOT_SET:
-        return "its object's class has no such field, so it would be lost"
+        return "the object's class has no such field, so it would be lost"
     decoded_type = type_name(copy)
     if decoded_type == type_name(value):
         return "its class was defined again, as in a notebook: define the agent's class again, too"

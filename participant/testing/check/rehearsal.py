@@ -200,7 +200,11 @@ class Rehearsal:
         if reached:
             why = f"needs the function of the step {plain_name(reached[-1].name)}, which is not called"
         else:
-            why = f"has not got there in {seconds:g} s" if seconds else "waits for another agent, a person or a time"
+            why = (
+                f"did not reach that point within {seconds:g} s"
+                if seconds
+                else "waits for another agent, a person or a time"
+            )
         self._report.add("untried", host.id, f"{unseen}: {host.turn.handler_name if host.turn else 'it'} {why}")
 
     def _ended(self, agent: str, message: Envelope) -> bool:

@@ -255,7 +255,9 @@ def forsaken(cluster: SimulatedCluster, injector: Injector) -> None:
     (number,) = history.forsaken
     (record,) = [epoch for epoch in in_state(cluster, "aborted") if epoch.epoch == number]
     assert record.abort is not None
-    demand("snapshots/" in record.abort.cause or "forsaken" in record.abort.cause, f"no object: {record.abort.cause}")
+    demand(
+        "snapshots/" in record.abort.cause or "was abandoned" in record.abort.cause, f"no object: {record.abort.cause}"
+    )
     later = [epoch for epoch in in_state(cluster, "committed") if epoch.epoch > number]
     demand(len(later) >= 3, f"only {len(later)} epochs committed after the abandoned one")
 

@@ -143,7 +143,7 @@ async def test_a_message_for_another_session_closes_the_connection_that_sent_it(
         (msgspec.msgpack.encode({"type": "heartbeat", "session": "one"}), "control message"),
         (b"\x91" * 100_000, "control message"),
         (encode_control(Heartbeat(session=1)), "the first message must be a registration"),
-        ("text", "only binary messages are taken"),
+        ("text", "only binary messages are accepted"),
     ],
 )
 async def test_a_malformed_message_closes_its_connection_with_a_reason(what, reason):

@@ -213,5 +213,5 @@ async def test_a_logged_turn_is_not_run_again(tmp_path):
 def test_an_async_handler_cannot_be_blocking():
     async def on_job(self, ctx, job: Job): ...
 
-    with pytest.raises(TypeError, match="on_job: a handler with blocking=True is a plain def"):
+    with pytest.raises(TypeError, match="on_job: a handler with blocking=True must be a plain def"):
         handler(blocking=True)(on_job)

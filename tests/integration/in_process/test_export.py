@@ -165,7 +165,7 @@ def test_the_public_key_alone_proves_epochs_and_their_chain(cleancut):
     assert "does not follow" in cleancut("verify 1 3 --key shop.pub --chain", 4)
     Path("other.pub").write_text(public_pem(ClusterKeys.from_secret(bytes(range(32)))))
     assert "does not match this key" in cleancut("verify 1 --key other.pub", 4)
-    assert "no archive" in cleancut("verify shop.pub --key shop.pub", 4)
+    assert "not an archive" in cleancut("verify shop.pub --key shop.pub", 4)
     cleancut("verify 1 --key 1", 2)
     cleancut("epoch import 1 --key other.pub --into new", 4)
     assert not Path("new").exists()

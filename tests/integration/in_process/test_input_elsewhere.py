@@ -75,7 +75,7 @@ async def test_input_resent_after_the_old_host_replays_it_is_handled_once(tmp_pa
         await cluster.idle()
         assert cluster["till/a"].seen == [5, 6]
         for token in ("t", "u"):
-            with pytest.raises(Refused, match="came before with another"):
+            with pytest.raises(Refused, match="already used with another"):
                 await two.ingest("till/a", Pay(7), token=token)
 
 
@@ -213,7 +213,7 @@ async def test_a_token_that_came_with_something_else_at_another_participant_is_n
         await cluster.participants["p2"].ingest("till/b", Pay(2), token="u")
         await cluster.idle()
         assert (cluster["till/a"].seen, cluster["till/b"].seen) == ([1], [5, 2]), "of two agents on two hosts"
-        with pytest.raises(Refused, match="came before with another"):
+        with pytest.raises(Refused, match="already used with another"):
             await cluster.participants["p2"].ingest("till/b", Pay(6), token="t")
         # Taken by somebody who could not know.
         await cluster.participants["p2"].ingest("till/b", Pay(7), token="v")

@@ -159,7 +159,7 @@ async def test_a_token_is_known_by_the_digest_of_an_earlier_version(tmp_path):
 async def test_the_same_token_with_something_else_is_an_error_and_enters_nothing(tmp_path):
     desk = await joined(tmp_path)
     await desk.add(1, token="t")
-    with pytest.raises(Refused, match="came before with another") as error:
+    with pytest.raises(Refused, match="already used with another") as error:
         await desk.add(2, token="t")
     assert error.value.code == "token-conflict"
     with pytest.raises(Refused):

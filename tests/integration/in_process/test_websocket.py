@@ -181,7 +181,7 @@ async def test_another_request_gets_an_http_error(stack, old, new, status):
         (b"HTTP/1.1 abc\r\n\r\n", "does not speak HTTP"),
         pytest.param(b"H" * 70_000, "too long", id="long"),
         (b"HTTP/1.1 103 Early\r\n\r\nHTTP/1.1 502 Bad\r\n\r\n", "status 502"),
-        (b"HTTP/1.1 101 OK\r\nUpgrade: websocket\r\nConnection: upgrade\r\n\r\n", "not that of a WebSocket"),
+        (b"HTTP/1.1 101 OK\r\nUpgrade: websocket\r\nConnection: upgrade\r\n\r\n", "not a valid WebSocket handshake"),
         (b"HTTP/1.1 302 Found\r\nLocation: /\r\n\r\n", "redirected 10 times"),
         (b"HTTP/1.1 302 Found\r\nLocation: http://[\r\n\r\n", "is not the URL"),
     ],

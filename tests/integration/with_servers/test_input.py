@@ -206,7 +206,7 @@ async def test_a_token_is_known_wherever_its_agent_goes(tmp_path) -> None:
         assert made.participant_of("till/a") is two
         again = await two.ingest("till/a", Pay(5), token="early")
         assert again.duplicate
-        with pytest.raises(Refused, match="came before with another"):
+        with pytest.raises(Refused, match="already used with another"):
             await two.ingest("till/a", Pay(7), token="early")
         await made.idle()
         assert made["till/a"].seen == [5, 6]
@@ -263,7 +263,7 @@ async def test_without_a_local_folder_a_token_is_refused_and_input_is_volatile()
 async def test_one_token_for_two_things_is_an_error(tmp_path) -> None:
     async with Cluster(Till("a"), sinks=[MemorySink("receipts")], local=str(tmp_path)) as made:
         await made.send("till/a", Pay(1), token="t")
-        with pytest.raises(Refused, match="came before with another"):
+        with pytest.raises(Refused, match="already used with another"):
             await made.send("till/a", Pay(2), token="t")
         with pytest.raises(LimitExceeded, match="a token must be"):
             await made.send("till/a", Pay(2), token="x" * 300)

@@ -37,10 +37,10 @@ def test_a_replaced_writer_is_refused_also_where_the_counter_has_its_number_agai
     old, new = in_database(), in_database()
     old.home.begin(Life(1, 1))
     ((commits,),) = old.database.run("SELECT commits FROM cleancut_logs")
-    new.database.run("UPDATE cleancut_logs SET commits = 0")  # the database has come back older
+    new.database.run("UPDATE cleancut_logs SET commits = 0")  # the database has lost recent data
     new.home.begin(Life(1, 2))
     assert new.database.run("SELECT commits FROM cleancut_logs") == [(commits,)]
-    with pytest.raises(StoreError, match="come back older"):
+    with pytest.raises(StoreError, match="lost recent data"):
         old.home.write(RECORD, sync=True)
     assert records(new) == 0
 

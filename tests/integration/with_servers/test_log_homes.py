@@ -238,7 +238,7 @@ def test_a_database_that_came_back_older_takes_no_more(in_database, log_url, old
     home = in_database().home
     home.begin(Life(1, 1))
     sql(log_url, older)
-    with pytest.raises(StoreError, match="has come back older"):
+    with pytest.raises(StoreError, match="has lost recent data"):
         home.write({TURNS: run(1, 1)}, sync=True)
     assert sql(log_url, "SELECT * FROM cleancut_records") == []
 

@@ -200,7 +200,7 @@ async def test_a_step_that_did_not_happen_is_done(tmp_path) -> None:
         assert buyer.calls == ["o1", "o1"]
         status, code, message = await world.refused("POST", path, {"did_not_happen": True})
         assert (status, code) == (409, "settled-before")
-        assert "ended by itself" in message
+        assert "finished by itself" in message
 
 
 async def test_a_step_that_is_being_done_is_listed_as_that_and_cannot_be_settled(tmp_path) -> None:

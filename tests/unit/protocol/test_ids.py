@@ -67,7 +67,7 @@ def test_hostile_names_are_refused_by_each_kind_of_id(name: str):
     [
         *((name, "cannot hold") for name in ("../etc", "a\x00b", "a\n", "\x1b[31m", "\x9b", "\u202eabc", "a\ud800")),
         *((name, "1 to 254 bytes") for name in ("", "x" * 255, "é" * 128)),
-        *((name, "does not begin or end") for name in (".", "..", " a", "a ")),
+        *((name, "must not begin or end") for name in (".", "..", " a", "a ")),
     ],
     ids=ascii,
 )

@@ -66,7 +66,7 @@ def cancel(session: Session, *, name: AgentId, token: str | None) -> None:
     elif token is None:
         say(f"{name} has nothing to do; nothing was cancelled")
     else:
-        say(f"no input with this token runs or waits at {name}; if it is still to come, it is cancelled then")
+        say(f"no input with this token runs or waits at {name}; if it arrives later, it will be cancelled")
 
 
 @agent.command(short_help="Move an agent to another participant.")

@@ -132,7 +132,7 @@ def show(session: Session, **choice: Any) -> None:  # noqa: ANN401 - options
 @click.argument("path", default="")
 @_chooses_a_tree
 @click.option("--since", type=EPOCH, help="Compare with this epoch.")
-@click.option("--exit-code", is_flag=True, help="Exit with 1 if anything differs.")
+@click.option("--exit-code", is_flag=True, help="Exit with status 1 if anything differs.")
 def diff(session: Session, *, since: int | str | None, exit_code: bool, **choice: Any) -> None:  # noqa: ANN401 - options
     """Show changed files, line by line.
 
@@ -165,7 +165,9 @@ def diff(session: Session, *, since: int | str | None, exit_code: bool, **choice
 @files.command("get")
 @click.argument("agent", type=AGENT)
 @click.argument("path", default="")
-@click.option("--out", "-o", type=click.Path(path_type=Path), required=True, help="A new name, or an empty folder.")
+@click.option(
+    "--out", "-o", type=click.Path(path_type=Path), required=True, help="Destination: a new path or an empty folder."
+)
 @_chooses_a_tree
 def get_files(session: Session, *, out: Path, **choice: Any) -> None:  # noqa: ANN401 - options
     """Copy a workspace, or one folder or file of it. Nothing is overwritten."""

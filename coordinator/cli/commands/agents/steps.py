@@ -232,7 +232,7 @@ def parse_json(label: str, text: str) -> Any:  # noqa: ANN401 - JSON
 def tell_task(rows: list[Any]) -> None:
     """On a terminal, suggest the command that shows the first row's task."""
     if (task := field(rows[0], "task")) and sys.stdout.isatty():
-        note(f"what has led to the first: {task_command(task)}")
+        note(f"to trace the first one: {task_command(task)}")
 
 
 def task_command(task: str) -> str:

@@ -47,7 +47,7 @@ def close_gap(session: Session, *, name: str, release: bool) -> None:
     elif release:
         say(f"released {plural(len(document['released']), 'step')}")
     else:
-        note(f"steps that it has put in doubt stay so. To run them: `cleancut steps close-gap {name} --release`")
+        note(f"steps that it blocked remain in doubt. To run them: `cleancut steps close-gap {name} --release`")
 
 
 def _close(session: Session, name: str) -> dict[str, Any]:

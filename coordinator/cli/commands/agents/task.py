@@ -38,13 +38,13 @@ def task() -> None:
     type=click.Choice(("running", "waiting", "failed", "cancelled", "undone", "done")),
     help="Only tasks in this state. `waiting` means that it needs an answer or a decision.",
 )
-@click.option("--kind", metavar="KIND", help="Only those that have reached an agent of this kind.")
+@click.option("--kind", metavar="KIND", help="Only tasks that have reached an agent of this kind.")
 @click.option("--prefix", metavar="TEXT", help="Only tasks whose token starts with this text.")
-@click.option("--label", "labels", multiple=True, metavar="NAME=VALUE", help="Only those with this label. Repeatable.")
+@click.option("--label", "labels", multiple=True, metavar="NAME=VALUE", help="Only tasks with this label. Repeatable.")
 @click.option(
-    "--since", metavar="TIME", help='Only those with a turn since then: today, 14:00, 2h, "2026-03-01 14:00".'
+    "--since", metavar="TIME", help='Only tasks with a turn since this time: today, 14:00, 2h, "2026-03-01 14:00".'
 )
-@click.option("--until", metavar="TIME", help="Only those with a turn until then.")
+@click.option("--until", metavar="TIME", help="Only tasks with a turn up to this time.")
 @click.option("--limit", type=click.IntRange(1, 1000), default=50, show_default=True, help="Maximum number of rows.")
 @click.option("--before", metavar="CURSOR", help="Show the next page, using the previous page's cursor.")
 @looks_at_cluster

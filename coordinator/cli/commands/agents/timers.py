@@ -24,7 +24,7 @@ def timers() -> None:
 
 @timers.command(name="list")
 @click.option("--agent", type=AGENT, metavar="KIND/NAME", help="Only this agent's.")
-@click.option("--kind", metavar="KIND", help="Only those of agents of this kind.")
+@click.option("--kind", metavar="KIND", help="Only timers of agents of this kind.")
 @click.option("--limit", type=click.IntRange(1, 1000), default=50, show_default=True, help="Maximum number of rows.")
 @looks_at_cluster
 def list_timers(session: Session, *, agent: AgentId | None, kind: str | None, limit: int) -> None:

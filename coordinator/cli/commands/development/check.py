@@ -145,7 +145,7 @@ def check(
         problem = f"this code is incompatible with {source}: {plural(len(by_level['problem']), 'problem')}"
         raise Failure(Exit.FAILED, problem, "nothing was changed; fix the code", code="unfit", shown=session.as_json)
     if by_level["untried"] and not allow_untried:
-        hint = "look at these yourself, then give --allow-untried"
+        hint = "review these manually, then pass --allow-untried"
         problem = f"not all of {source} could be tried, so this code may be incompatible"
         raise Failure(Exit.REFUSED, problem, hint, code="untried", shown=session.as_json)
     if not session.as_json:

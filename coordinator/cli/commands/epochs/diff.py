@@ -32,7 +32,7 @@ _SIGNS: Final = {"added": "+", "removed": "-", "changed": "~"}
     type=click.IntRange(min=0),
     help=f"Show this many changes, and count the rest [{_LINES}; with --json all].",
 )
-@click.option("--exit-code", is_flag=True, help="Exit with 1 if anything differs.")
+@click.option("--exit-code", is_flag=True, help="Exit with status 1 if anything differs.")
 @reads_a_store
 @looks_at_cluster
 def diff(

@@ -369,11 +369,11 @@ def restore(
     "--into", type=click.Path(path_type=Path), help="Folder from `keys init` with the fork's name, store and secret."
 )
 @click.option("--from-store", metavar="STORE", help="The original's store, if neither --dir nor CLEANCUT_DIR names it.")
-@click.option("--from-cluster", metavar="NAME", help="Its name there; not needed where the store holds only one.")
+@click.option("--from-cluster", metavar="NAME", help="The original cluster's name, if its store has several.")
 @click.option(
     "--do-repeatable",
     is_flag=True,
-    help="Do steps with repeatable=True for real, such as a model's calls. Tools are not confined to the fork.",
+    help="Run steps with repeatable=True, such as model calls. Tools are not confined to the fork.",
 )
 @looks_at_cluster
 def fork(
@@ -491,7 +491,7 @@ def verify(
 @click.option(
     "--limit",
     type=click.IntRange(min=1),
-    help=f"So many entries of each map and list [{ENTRIES_SHOWN}; with --json all].",
+    help=f"Entries to show per map and list [{ENTRIES_SHOWN}; with --json all].",
 )
 @click.option("--offset", type=click.IntRange(min=0), default=0, help="Number of entries to skip.")
 @on_a_store
@@ -624,7 +624,7 @@ def _tell_report(report: Any, *, as_json: bool) -> None:  # noqa: ANN401 - JSON
                 f"check it with the secret of its time: `cleancut epoch verify {number} --offline --secret-file OLD`",
                 shown=as_json,
             )
-        first = _finding(findings[0]) if findings else "the report does not say that it is"
+        first = _finding(findings[0]) if findings else "the report gives no details"
         rest = f" and {len(findings) - 1} more" if len(findings) > 1 else ""
         raise Failure(
             Exit.INCONSISTENT,

@@ -46,7 +46,7 @@ SUFFIXES: Final = {
 @click.option("--force", is_flag=True, help="Overwrite an existing file.")
 @click.option("--agent", "agents", type=AGENT, multiple=True, help="Only this agent. May be repeated.")
 @click.option(
-    "--redact", metavar="MODULE:FUNCTION", help="Gets each row, and returns it changed, or None to leave it out."
+    "--redact", metavar="MODULE:FUNCTION", help="Function that returns each row redacted, or None to omit it."
 )
 @reads_a_store
 @looks_at_cluster

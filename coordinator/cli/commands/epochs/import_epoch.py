@@ -25,7 +25,9 @@ from protocol.system.folder import DESCRIPTION_NAME, FolderLock, begin_folder, r
 )
 @click.option("--key", type=FILE, help="The public key of the cluster that exported it.")
 @click.option("--trust", is_flag=True, help="Import without --key. Integrity is still checked.")
-@click.option("--live", is_flag=True, help="Do real steps and outputs. The original must have ended with this epoch.")
+@click.option(
+    "--live", is_flag=True, help="Run steps and deliver outputs. The original must have stopped at this epoch."
+)
 @click.option("--json", "as_json", is_flag=True, help="Print a single JSON document.")
 def import_epoch(*, file: Path, into: Path, key: Path | None, trust: bool, live: bool, as_json: bool) -> None:
     """Create a cluster from an archive written by `cleancut epoch export`.

@@ -62,8 +62,12 @@ def show(session: Session) -> None:
 @click.option("--max-interval", type=DURATION, help="adaptive: the longest interval (5m).")
 @click.option("--pause", type=DURATION, help="At least this long between two epochs, unless a caller waits (500ms).")
 @click.option("--deadline", type=DURATION, help="An epoch that takes longer is aborted (1m).")
-@click.option("--tolerable-failures", type=click.IntRange(min=0), help="Aborted epochs in a row; 0: no limit.")
-@click.option("--max-concurrent", type=click.IntRange(1, CONCURRENT_EPOCHS_MAX), help="Open epochs at one time.")
+@click.option(
+    "--tolerable-failures", type=click.IntRange(min=0), help="Tolerated consecutive aborted epochs; 0: no limit."
+)
+@click.option(
+    "--max-concurrent", type=click.IntRange(1, CONCURRENT_EPOCHS_MAX), help="Maximum number of concurrent epochs."
+)
 @click.option(
     "--recovery", type=click.Choice(["auto", "manual", "off"]), help="How to recover from a lost participant."
 )

@@ -117,7 +117,7 @@ def demand_ok(session: Session, document: Any) -> None:  # noqa: ANN401 - JSON
     """
     problems = items(document, "problems")
     if problems or field(document, "ok") is not True:
-        first = str(problems[0]) if problems else "the answer does not say that it would go through"
+        first = str(problems[0]) if problems else "the response gives no reason"
         more = f" (and {len(problems) - 1} more)" if len(problems) > 1 else ""
         raise Failure(
             Exit.REFUSED,

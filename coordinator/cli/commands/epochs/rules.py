@@ -44,7 +44,7 @@ def list_rules(session: Session) -> None:
     if session.as_json:
         print_json(document)
     elif not items(document, "rules"):
-        say("no rules; a participant brings them: Participant(..., rules=[...])")
+        say("no rules; declare them on a participant: Participant(..., rules=[...])")
     else:
         names = ("rule", "state", "epoch", "otherwise", "last_held", "savepoint", "says")
         rows = [[field(rule, name) or "" for name in names] for rule in items(document, "rules")]
@@ -107,7 +107,7 @@ def check(session: Session, *, app: str, since: int | str, store: str | None, cl
     first = since if isinstance(since, int) else number_in(session, source, since)
     epochs = [int(number) for number in committed_epochs(source) if number >= first]
     if not epochs:
-        raise Failure(Exit.NOT_FOUND, f"{source.url} holds no epoch from {since} on", "`cleancut epoch list` has all")
+        raise Failure(Exit.NOT_FOUND, f"{source.url} holds no epoch from {since} on", "see `cleancut epoch list`")
     results = []
     for rule, evaluator in _load(app, source).items():
         results.append(row := {"rule": rule.name, **_first_breach(evaluator, epochs)})

@@ -59,7 +59,7 @@ def unpin(session: Session, *, name: str) -> None:
         print_json(document)
         return
     rest = items(document, "names")
-    still = f"it is still {listed(rest)}" if rest else "it is kept no longer than others"
+    still = f"it is still {listed(rest)}" if rest else "normal retention now applies"
     say(f"epoch {field(document, 'epoch')} is not savepoint {name} any more; {still}")
 
 

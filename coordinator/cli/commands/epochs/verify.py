@@ -25,7 +25,7 @@ FILE: Final = click.Path(path_type=Path, exists=True, dir_okay=False)
 
 
 @click.command()
-@click.option("--out", type=click.Path(path_type=Path), help="New file for it; without it: standard output.")
+@click.option("--out", type=click.Path(path_type=Path), help="File to create. Default: standard output.")
 @looks_at_cluster
 def public(session: Session, *, out: Path | None) -> None:
     """Print the cluster's public key, for `cleancut verify`. It is safe to share."""
@@ -49,7 +49,7 @@ def public(session: Session, *, out: Path | None) -> None:
 @click.command()
 @click.argument("files", type=FILE, nargs=-1, required=True, metavar="FILE...")
 @click.option("--key", type=FILE, required=True, help="The public key, from `cleancut keys public`.")
-@click.option("--chain", is_flag=True, help="Also demand that no epoch is missing between the files.")
+@click.option("--chain", is_flag=True, help="Also check that no epoch is missing between the files.")
 @click.option("--json", "as_json", is_flag=True, help="Print a single JSON document.")
 def verify(*, files: tuple[Path, ...], key: Path, chain: bool, as_json: bool) -> None:
     """Verify the integrity and signature of exported epochs, using only the public key.

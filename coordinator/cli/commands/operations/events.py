@@ -78,7 +78,7 @@ def parsed(lines: Iterable[bytes]) -> Iterator[dict[str, Any]]:
             try:
                 event = json.loads(data)
             except (ValueError, RecursionError):
-                raise Failure(Exit.FAILED, "the stream holds something that is not an event") from None
+                raise Failure(Exit.FAILED, "the stream contains an invalid event") from None
             data = b""
             if isinstance(event, dict):
                 yield event

@@ -14,7 +14,7 @@ import click
 
 
 @click.command()
-@click.option("--config", "path", type=click.Path(path_type=Path), help="Settings file (TOML); flags win over it.")
+@click.option("--config", "path", type=click.Path(path_type=Path), help="Settings file (TOML); flags override it.")
 @click.option("--id", "name", help="This coordinator's name in the group.")
 @click.option("--cluster", help="The cluster's name.")
 @click.option("--data-dir", type=click.Path(path_type=Path), help="This coordinator's private data folder.")
@@ -35,7 +35,7 @@ import click
 )
 @click.option("--timing", type=click.Choice(["normal", "slow"]), help="Raft's timeouts; slow for loaded machines.")
 @click.option("--log-json", is_flag=True, default=None, help="One JSON document per log line.")
-@click.option("--log-level", metavar="debug|info|warning|error", help="What is logged [info].")
+@click.option("--log-level", metavar="debug|info|warning|error", help="Log level [info].")
 @click.option("--check", is_flag=True, help="Only check the settings, and when certificates expire.")
 def coordinator(
     *,

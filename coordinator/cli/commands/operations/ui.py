@@ -15,7 +15,9 @@ PORT: Final = 7480
 
 
 @click.command()
-@click.option("--port", type=click.IntRange(0, 65_535), help=f"On 127.0.0.1 [{PORT}, or a free one if that is taken].")
+@click.option(
+    "--port", type=click.IntRange(0, 65_535), help=f"Port on 127.0.0.1 [{PORT}, or a free one if that is taken]."
+)
 @click.option("--open/--no-open", "opens", default=True, help="Open a browser, or only print the link [open].")
 @click.option("--read-only", is_flag=True, help="Disable all changes, as with a viewer token.")
 @looks_at_cluster

@@ -27,7 +27,11 @@ def log() -> None:
 
 @log.command()
 @click.option(
-    "--to", "url", required=True, metavar="URL", help="The future setting log=. PGPASSWORD may have the password."
+    "--to",
+    "url",
+    required=True,
+    metavar="URL",
+    help="Target database URL, to use as log=. PGPASSWORD can supply the password.",
 )
 @click.option(
     "--local",

@@ -35,13 +35,13 @@ if TYPE_CHECKING:
     required=True,
     envvar="CLEANCUT_DATABASE",
     metavar="URL",
-    help="The future setting database=. Default: CLEANCUT_DATABASE.",
+    help="Target database URL, to use as database=. Default: CLEANCUT_DATABASE.",
 )
 @click.option("--store", metavar="URL", help="A bucket for the epochs, which may be the present one. Default: a table.")
-@click.option("--local", multiple=True, metavar="DIR", help="A further setting local=; may be repeated.")
+@click.option("--local", multiple=True, metavar="DIR", help="An additional local= folder; may be repeated.")
 @click.option("--log", default="", metavar="URL", help="The setting log=, if it names another database or schema.")
 @click.option("--redis", default="", metavar="URL", help="The setting effects=, if the steps are in Redis.")
-@click.option("--without", multiple=True, metavar="NAME", help="Give up this participant's log; may be repeated.")
+@click.option("--without", multiple=True, metavar="NAME", help="Move without this participant's log; may be repeated.")
 @click.option("--json", "as_json", is_flag=True, help="Print a single JSON document.")
 def move(
     *,

@@ -58,7 +58,7 @@ if TYPE_CHECKING:
 @click.option(
     "--epochs-from", metavar="STORE", help="With --copy: the original's bucket, or a copy of it. It is only read."
 )
-@click.option("--force", is_flag=True, help="With --copy: although the database looks like the original.")
+@click.option("--force", is_flag=True, help="With --copy: proceed even if the database looks like the original.")
 @click.option(
     "--roll-back",
     is_flag=True,
@@ -104,7 +104,7 @@ def recover(
       cleancut recover --database postgresql://team@db/staging --copy
     """  # noqa: D301 - click needs a literal backspace
     if (epochs_from or force) and not copy:
-        raise click.UsageError("--epochs-from and --force go with --copy")
+        raise click.UsageError("--epochs-from and --force require --copy")
     if lossless and (copy or roll_back or config or not session.database_url):
         raise click.UsageError("--lossless needs --database, and cannot be combined with --copy or --roll-back")
     if session.database_url and config is None:
@@ -114,7 +114,7 @@ def recover(
             session, copy=copy, epochs_from=epochs_from, force=force, roll_back=roll_back, lossless=lossless
         )
     elif copy or roll_back:
-        raise click.UsageError("--copy and --roll-back go with --database; `cleancut fork` copies other clusters")
+        raise click.UsageError("--copy and --roll-back require --database; `cleancut epoch fork` copies other clusters")
     else:
         _recover_files(session, backup, config)
 

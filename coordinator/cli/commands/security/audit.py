@@ -21,11 +21,13 @@ if TYPE_CHECKING:
     type=click.Choice(["order", "refusal", "stranger"]),
     help="Only commands (order), refused authenticated requests (refusal), or unauthenticated ones (stranger).",
 )
-@click.option("--who", metavar="NAME", help="Only those of the token with this name, or of this role.")
+@click.option("--who", metavar="NAME", help="Only entries of the token with this name, or of this role.")
 @click.option(
-    "--since", type=SINCE, help='Only those of the last 2h or 7d, or since a time such as "2026-03-01 14:01".'
+    "--since", type=SINCE, help='Only entries from the last 2h or 7d, or since a time such as "2026-03-01 14:01".'
 )
-@click.option("--before", type=click.IntRange(min=0), metavar="MS", help="Only older ones: where the last page ended.")
+@click.option(
+    "--before", type=click.IntRange(min=0), metavar="MS", help="Show the next page, using the previous page's cursor."
+)
 @click.option("--limit", type=click.IntRange(1, 1000), default=50, show_default=True, help="Rows per kind.")
 @looks_at_cluster
 def audit(

@@ -204,7 +204,7 @@ def init(
         if growth.other_files:
             note(f"your own files stay in {source}: {', '.join(growth.other_files[:10])}")
     if remote and not tls:
-        note("the API speaks plain HTTP beyond loopback: whoever sees the network sees tokens and state")
+        note("the API speaks plain HTTP beyond loopback: anyone who can observe the network can read tokens and state")
     note("whoever has the secret can read and stop the cluster: keep it and every .key to yourself")
 
 

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from coordinator.cli.arguments.settings import Session
 
 _OUT = click.option(
-    "--out", type=click.Path(path_type=Path), help="New file for it (mode 600); without it: standard output."
+    "--out", type=click.Path(path_type=Path), help="File to create (mode 600). Default: standard output."
 )
 
 
@@ -81,11 +81,11 @@ def _delivery(session: Session, out: Path | None) -> Iterator[Callable[[str, dic
 
 @click.command()
 @click.argument("role", type=click.Choice(["participant", "viewer", "operator", "client", "metrics"]))
-@click.option("--name", help="Its holder. A named token expires and can be revoked.")
+@click.option("--name", help="Name of the token's holder. A named token expires and can be revoked.")
 @click.option("--for", "life", type=DURATION, help="With --name: it expires after this long [90d].")
 @click.option("--kind", "kinds", multiple=True, help="A client reaches only agents of this kind. May be repeated.")
 @click.option("--agent", metavar="KIND/NAME", help="A client reaches only this agent.")
-@click.option("--id", "participant", help="The participant that it is for; without it, any may register with it.")
+@click.option("--id", "participant", help="Restrict the token to this participant. Default: any participant.")
 @_OUT
 @looks_at_cluster
 def token(

@@ -54,7 +54,7 @@ def separate(session: Session) -> None:
 @click.option(
     "--into", required=True, type=click.Path(path_type=Path), help="The participant's folder; made if missing."
 )
-@click.option("--days", type=click.IntRange(1, 3650), default=365, show_default=True, help="How long the key is good.")
+@click.option("--days", type=click.IntRange(1, 3650), default=365, show_default=True, help="How long the key is valid.")
 @looks_at_cluster
 def participant(session: Session, name: str, *, into: Path, days: int) -> None:
     """Write all that one participant needs, for Participant(folder=DIR). Its key lets it be NAME, and nothing more.
@@ -219,7 +219,11 @@ def _signed_epochs(store: ObjectStore, keys: ClusterKeys) -> tuple[list[bytes], 
             pass
         doubted.append(epoch)
     if doubted and not signed:
-        raise Failure(Exit.INCONSISTENT, f"this secret has signed no epoch in {store.url}", "is it the cluster's?")
+        raise Failure(
+            Exit.INCONSISTENT,
+            f"this secret has signed no epoch in {store.url}",
+            "check that the secret file belongs to this cluster",
+        )
     return signed, doubted
 
 

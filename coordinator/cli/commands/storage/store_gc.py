@@ -19,7 +19,7 @@ _WAIT_SECONDS: Final = 3_610.0
 
 
 @click.command()
-@click.option("--dry-run", is_flag=True, help="List what would go, and change nothing.")
+@click.option("--dry-run", is_flag=True, help="List what would be removed, and change nothing.")
 @click.option(
     "--give-up", type=click.IntRange(min=1), multiple=True, metavar="EPOCH", help="Also remove this epoch; repeatable."
 )

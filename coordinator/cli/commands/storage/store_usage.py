@@ -23,7 +23,11 @@ _KINDS: Final = ("epoch", "participant", "agent")
     "--epoch", "number", type=EPOCH, metavar="EPOCH", help="Count participants and agents in this epoch alone."
 )
 @click.option(
-    "--limit", type=click.IntRange(0), default=10, show_default=True, help="Rows of a table; 0: all. --json has all."
+    "--limit",
+    type=click.IntRange(0),
+    default=10,
+    show_default=True,
+    help="Maximum rows per table; 0: all. Ignored with --json.",
 )
 @on_a_store
 @looks_at_cluster

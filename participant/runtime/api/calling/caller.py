@@ -92,7 +92,7 @@ class OutsideCaller(Part):
                     headers=headers,
                 )
                 if not isinstance(taken, Taken):
-                    raise Refused("a-read", f"{agent} has taken the message as a read: call it without when_busy")
+                    raise Refused("a-read", f"{agent} handled the message as a read: call it without when_busy")
                 return taken
         return await self._gate.take(agent, message, token, call=call, when_busy=when_busy, headers=headers)
 
@@ -129,7 +129,7 @@ class OutsideCaller(Part):
         core = self._core
         turn = TURN_CONTEXT.get(None)
         if turn is not None and not turn.closed and getattr(turn, "host", None) in core.roster.hosts:
-            raise LocalProtocolError("participant.call inside of a turn would be repeated with it: use ctx.call")
+            raise LocalProtocolError("participant.call inside a turn would run again on replay: use ctx.call")
         if seconds is not None:
             nanoseconds(seconds, "call")
         if wanted is not None:
@@ -209,7 +209,7 @@ class OutsideCaller(Part):
             return None
         if is_read is None and not router.reaches(agent):
             return _NOT_TOLD
-        reason = f"{agent} is between two hosts"
+        reason = f"{agent} is moving between hosts"
         if self._is_here(agent):
             if (answer := await reads.answer(reads.request(agent, name, version, body, headers))) is not None:
                 failed = Outcome(FAILED, reason=failure_sentence(agent, b"", answer.reason, read=True))

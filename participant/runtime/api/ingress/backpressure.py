@@ -49,7 +49,7 @@ class Backpressure:
             backlog.size >= UNROUTED_BYTES_MAX or backlog.senders.total() >= UNROUTED_MESSAGES_MAX
         ):
             waiting = f"{backlog.senders.total()} messages of {backlog.size} bytes"
-            raise Overloaded(f"nobody hosts {agent}, and {waiting} wait for it already")
+            raise Overloaded(f"nobody hosts {agent}, and {waiting} are already waiting for it")
         in_flight = core.machine.outgoing_bytes + router.unrouted_bytes + self._scheduler.mailbox_bytes
         limit = self._bytes_max
         if in_flight <= limit:

@@ -783,7 +783,9 @@ class InputLog(Part):
             crowded = self.size > self._bytes_max * 3 // 8
             before = max(retained, first + (before - first) // 3) if crowded else retained
             if before > retained:
-                log.warning("%s is filling up: the oldest kept epochs lose their input", self._log.where)
+                log.warning(
+                    "%s is filling up: deleting the logged input of the oldest retained epochs", self._log.where
+                )
         if self._relays:
             before = first if self.passed.waiting and not tight else min(before, self.passed.position + 1)
         if before <= first:

@@ -196,7 +196,7 @@ class Arrival(Part):
         self.filed = Filed()
         if not command.part.snapshot:
             why = "no participant declares it, and this one accepts its kind. Use hosts= to create agents immediately"
-            log.warning("%s creates %s: %s", core.id, ", ".join(command.agents), why)
+            log.warning("%s is creating %s: %s", core.id, ", ".join(command.agents), why)
             return
         log.info("%s resumes %d agents handed over by %s", core.id, count, command.part.participant)
 

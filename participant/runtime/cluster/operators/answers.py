@@ -140,7 +140,9 @@ class OperatorAnswers:
                 assert not isinstance(asked.what, ReadReply | ReadStreams), "`Requests` gives these to others"
                 document = await self._answer(asked.what)
         except TimeoutError:
-            return self._refusal(asked, "ledger-unreachable", f"{self._participant} could not do it in time")
+            return self._refusal(
+                asked, "ledger-unreachable", f"{self._participant} could not complete the request in time"
+            )
         except Unsavable as error:
             return self._refusal(asked, "bad-value", str(error))
         except Refused as error:
@@ -404,7 +406,7 @@ def _check_same(entry: Entry, settlement: Settlement, result: Schema | None) -> 
             return
         case _:
             assert_never(settlement)
-    how = "an operator settled it" if entry.settled else "it has ended by itself"
+    how = "an operator settled it" if entry.settled else "it finished by itself"
     raise Refused("settled-before", f"step {entry.token} is {entry.state.value} already: {how}, and that counts")
 
 

@@ -327,7 +327,7 @@ class Failures(Part):
             except Exception as error:
                 problem = f"{agent} stays stopped: its restore() failed: {one_line(describe(error))}"
                 raise Refused("cannot-resume", problem) from error
-        self._resume(host, "somebody has asked for it", by)
+        self._resume(host, "it was requested", by)
         return Decided(count=1, durable=await self._durable(seconds))
 
     async def forget(self, agent: str, *, seconds: float) -> Decided:
@@ -347,7 +347,7 @@ class Failures(Part):
         self._goes_on(host, reason)
 
     def _goes_on(self, host: AgentHost, reason: str) -> None:
-        log.warning("agent %s starts again: %s", host.id, reason)
+        log.warning("agent %s is restarting: %s", host.id, reason)
         self._events.tell(AgentResumed(agent=host.id, reason=reason))
         self._scheduler.look_at(host.id)
 

@@ -206,7 +206,9 @@ class Waker(Part):
         wait.reason = one_line(describe(error))
         if not wait.pause and self._warned < _WARNED_MAX:
             self._warned += 1
-            log.warning("agent %s cannot wake; its messages wait, and it is tried again: %s", host.id, wait.reason)
+            log.warning(
+                "agent %s cannot wake; its messages are queued, and waking will be retried: %s", host.id, wait.reason
+            )
         wait.pause = min(2 * wait.pause or _FIRST_PAUSE_NS, WAKE_PAUSE_NS_MAX)
         self._core.clock.call_at(self._core.clock.now() + wait.pause, partial(self._enqueue, host))
 

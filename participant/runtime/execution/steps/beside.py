@@ -37,7 +37,7 @@ async def is_settled_meanwhile(run: Run, operation: Begun, undecided: StepUndeci
                 break
             undecided.looks += 1
             if undecided.looks == _LOOKS_PER_SECOND:
-                log.warning("the turn is parked when `%s` has ended: %s", tool, undecided)
+                log.warning("the turn will be parked once `%s` has finished: %s", tool, undecided)
             await ledger.sleep(1_000_000_000 // _LOOKS_PER_SECOND)
             entry = await ledger.ask(lambda: ledger.backend.entry(undecided.token))
             run.cancel_if_over()

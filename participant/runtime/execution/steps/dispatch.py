@@ -530,7 +530,7 @@ class Dispatcher:
             calls,
             {
                 "question": (
-                    f"step {step} was done, and now wants something else; answer replay to have the recorded end taken"
+                    f"step {step} was done, and now wants something else; answer replay to use the recorded outcome"
                 ),
                 "step": step,
                 "token": token,

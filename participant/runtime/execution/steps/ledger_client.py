@@ -101,7 +101,7 @@ class LedgerClient:
                 attempt += 1
                 self.retries += 1
                 if attempt == 1:
-                    log.warning("the effect ledger does not answer; asking again: %s", error)
+                    log.warning("the effect ledger does not answer; retrying: %s", error)
                 await self.sleep(_ASK_AGAIN.wait_ns(min(attempt, 20)))
             except (StoreError, ConfigError, FencedError) as error:
                 if not self.closed:

@@ -93,11 +93,11 @@ def open_hello(data: bytes, *, cluster: str, me: str) -> ParticipantId:
     if hello.version != PROTOCOL_VERSION:
         raise UnsupportedVersion(other_version(f"participant {source}", hello.version, me))
     if hello.cluster != cluster:
-        raise MalformedFrame("hello of another cluster")
+        raise MalformedFrame("handshake hello from another cluster")
     if hello.target != me or source == me:
-        raise MalformedFrame("hello for another participant")
+        raise MalformedFrame("handshake hello is addressed to another participant")
     if len(hello.nonce) != NONCE_BYTES:
-        raise MalformedFrame("hello with a nonce of the wrong length")
+        raise MalformedFrame("handshake hello has a nonce of the wrong length")
     return source
 
 
@@ -120,7 +120,7 @@ def answer_challenge(keys: ChannelKeys, channel: ChannelId, hello: bytes, challe
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise MalformedFrame(f"challenge: {error}") from None
     if len(opened.nonce) != NONCE_BYTES:
-        raise MalformedFrame("challenge with a nonce of the wrong length")
+        raise MalformedFrame("handshake challenge has a nonce of the wrong length")
     if not hmac.compare_digest(_mac(keys, channel, b"accept", hello, opened.nonce), opened.mac):
         raise ForgedFrame(f"{channel.target} does not know {_key_in_words(keys)}")
     return _mac(keys, channel, b"dial", hello, opened.nonce)

@@ -95,7 +95,7 @@ class PeerWatch(Part):
         for peer in [peer for peer in gone if peer not in before][:ALERTS_LISTED_MAX]:
             log.warning("%s; messages between them wait", self._alerts[peer].detail)
         for peer in [peer for peer in before if peer not in self._alerts][:ALERTS_LISTED_MAX]:
-            log.info("%s hears %s again", self._participant, peer)
+            log.info("%s can reach %s again", self._participant, peer)
         if self._alerts.keys() != before.keys():
             self._changed()
 

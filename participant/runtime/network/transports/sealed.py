@@ -49,7 +49,7 @@ def warn_of_secret(participant: str, keys: ClusterKeys) -> None:
     """Warn if the participant has the coordinators' secret, which defeats the purpose of separate keys."""
     if not isinstance(keys, ParticipantKey):
         log.warning(
-            "%s has the coordinators' secret, so whoever takes it over is the operator; "
+            "%s has the coordinators' secret, so anyone who compromises it has operator access; "
             "give it a key of its own: cleancut keys participant %s --into DIR",
             participant,
             participant,
@@ -165,7 +165,7 @@ class SealedTransport:
         except (KeyError, InvalidTag, ValueError):
             self._refused += 1
             if self._refused.bit_count() == 1:
-                log.info("frames that were dropped because no peer's key opens them: %d", self._refused)
+                log.info("frames dropped because no peer's key decrypts them: %d", self._refused)
             return
         self._sink.frame_received(head + opened)
 

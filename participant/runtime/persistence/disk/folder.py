@@ -67,7 +67,7 @@ class Owned(msgspec.Struct, frozen=True):
         if self.format == 1:
             return json.dumps(self.life._asdict()).encode()
         # Earlier versions expect a number there, and refuse the folder with this text.
-        refusal = {"incarnation": "a later version of Cleancut has written this folder: go on with that one"}
+        refusal = {"incarnation": "a later version of Cleancut has written this folder: use that version"}
         return json.dumps(refusal | msgspec.structs.asdict(self)).encode()
 
 

@@ -264,7 +264,7 @@ class EpochWriter(Part):
         except SnapshotError as error:
             self._fail(part, "upload" if isinstance(error, StoreError) else phase, str(error))
         except Exception as error:  # an agent's own capture() may raise anything
-            log.exception("epoch %d: the local part failed", epoch)
+            log.exception("epoch %d: the local snapshot failed", epoch)
             self._fail(part, phase, f"{type(error).__name__}: {error}")
         else:
             part.over = True

@@ -178,7 +178,7 @@ class LocalEffects(RuledEffects):
             return
         if known is not None:
             log.warning(
-                "%s was used in another cluster named %s: that one's effects are set aside",
+                "%s was used in another cluster named %s: that cluster's step records are set aside",
                 self._folder.path,
                 self._identity.cluster,
             )

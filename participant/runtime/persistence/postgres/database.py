@@ -291,7 +291,7 @@ class Database:
             raise StoreError(
                 "put",
                 self.where,
-                f"the database has come back older: it had confirmed commit {self._commits} of this log, and has lost "
+                f"the database has lost recent data: it had confirmed commit {self._commits} of this log, and has lost "
                 "it. Bring the server with the newest commits back before this participant starts again",
                 errno_name=SERVER_OLDER,
             )

@@ -182,7 +182,7 @@ class DatabaseFolder(LocalFolder):
             try:
                 super().replace(OWNER_NAME, msgspec.json.encode(Elsewhere.of(self.database.where)))
             except StoreError as error:
-                log.info("%s does not say that its log is in the database: %s", self.path, error)
+                log.info("could not record in %s that its log is in the database: %s", self.path, error)
 
     def note_left(self, life: Life, epoch: int) -> None:
         self.replace(LEFT_NAME, msgspec.json.encode(Left(*life, epoch)))

@@ -135,7 +135,7 @@ class StepRows:
     def row_of(self, version: int, closed_after: int, closed_in: int, checksum: int, data: bytes) -> Row:
         """Decode what the server has sent. Raises `ObjectCorrupt`."""
         if zlib.crc32(data) != checksum:
-            raise ObjectCorrupt("get", self._database.where, "a row of cleancut_steps has another checksum")
+            raise ObjectCorrupt("get", self._database.where, "checksum mismatch in a row of cleancut_steps")
         entry = _decode(data)
         entry.closed_after = closed_after
         entry.closed_in = closed_in

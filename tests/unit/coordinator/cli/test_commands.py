@@ -86,10 +86,10 @@ class RefusingApi:
 
 @pytest.mark.parametrize("command", COMMANDS_THAT_READ + COMMANDS_THAT_WRITE, ids=" ".join)
 def test_a_wrong_token_exits_with_6_with_the_remedy(ask: Cli, api: FakeApi, command: tuple[str, ...]) -> None:
-    RefusingApi(api, error(401, "wrong-token", "the token is not one of this cluster"))
+    RefusingApi(api, error(401, "wrong-token", "the token is not valid for this cluster"))
     ended = ask(*command)
     assert (ended.code, ended.out) == (6, "")
-    assert "the token is not one of this cluster" in ended.err
+    assert "the token is not valid for this cluster" in ended.err
     assert "--secret-file" in ended.err
 
 

@@ -50,7 +50,7 @@ def test_no_response_exits_with_5_and_a_refusal_with_6(cli: Cli, ask: Cli, api: 
 
 @pytest.mark.parametrize("stream", [b"data: {\n\n", b"data: " + b"[" * 100_000 + b"\n\n"])
 def test_an_invalid_event_gives_a_one_line_error(stream: bytes) -> None:
-    with pytest.raises(Failure, match="not an event"):
+    with pytest.raises(Failure, match="invalid event"):
         list(parsed(stream.splitlines(keepends=True)))
 
 

@@ -25,7 +25,7 @@ def asked(api: FakeApi) -> list[tuple[str, str]]:
     ("answer", "code"),
     [
         (error(404, "no-epoch", "there is no epoch 12; the newest is 3"), 3),
-        (error(409, "not-committed", "epoch 12 is aborted: only a committed one gets a name"), 6),
+        (error(409, "not-committed", "epoch 12 is aborted: only a committed epoch can be named"), 6),
         (TAKEN, 6),
         (error(409, "full", "there are 256 savepoints; at most 256 are kept"), 6),
     ],
@@ -67,7 +67,7 @@ def test_pinned_and_pinned_again_and_taken_back(ask: Cli, api: FakeApi) -> None:
     assert [each.body for each in api.asked] == [{"name": "x"}] * 2
     api.on("DELETE", "/v1/savepoints/x", {"name": "x", "epoch": 12, "names": ["y"]}, {"name": "x", "epoch": 12})
     assert "epoch 12 is not savepoint x any more; it is still y" in ask("epoch", "unpin", "x").out
-    assert "kept no longer than others" in ask("epoch", "unpin", "x").out
+    assert "normal retention now applies" in ask("epoch", "unpin", "x").out
 
 
 def test_latest_is_resolved_to_a_number_before_it_is_pinned(ask: Cli, api: FakeApi) -> None:

@@ -183,7 +183,7 @@ def test_named_object_that_is_not_a_local_snapshot_is_refused():
 
     result = assemble_objects(replace(wanted, snapshots=named), encoded, KEYS)
     assert result.participant == "b"
-    assert "not one of our documents" in result.cause
+    assert "not a Cleancut document" in result.cause
 
 
 def test_store_that_lacks_an_object_may_have_it_later_and_a_corrupt_one_is_final():

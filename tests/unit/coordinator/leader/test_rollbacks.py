@@ -701,7 +701,7 @@ def test_agent_comes_back_under_another_name_and_keeps_it_over_crashes():
     [
         ((("worker/x", "worker/z"),), "holds no agent worker/x"),
         ((("worker/a", "worker/b"),), "holds an agent of that name"),
-        ((("worker/a", "worker/z"), ("worker/b", "worker/z")), "both to become worker/z"),
+        ((("worker/a", "worker/z"), ("worker/b", "worker/z")), "both mapped to worker/z"),
         ((("worker/a", "worker/a"),), "mapped to itself"),
         ((("worker/a", "worker/z"),), "it would start with fresh state"),
     ],

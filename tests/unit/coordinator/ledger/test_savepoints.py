@@ -59,7 +59,7 @@ def test_only_a_committed_epoch_that_is_remembered_gets_a_name():
     refused = pin(log, 1, "x")
     assert (refused["code"], refused["sentence"]) == (
         "not-committed",
-        "epoch 1 is sealed: only a committed one gets a name",
+        "epoch 1 is sealed: only a committed epoch can be named",
     )
     log.commit(1)
     log.start()

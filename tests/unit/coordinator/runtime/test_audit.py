@@ -77,7 +77,7 @@ async def test_a_failing_store_blocks_no_command_and_loses_no_entry(monkeypatch,
         assert len(read(audit).entries) == 3
         store.fails = False
         await until(lambda: len(read(store).entries) == 3 and not audit.trouble)
-    assert caplog.text.count("the audit waits for the store") == 1
+    assert caplog.text.count("audit entries cannot be written to the store yet") == 1
 
 
 async def test_an_object_that_the_store_refuses_forever_blocks_no_other(monkeypatch, caplog):
@@ -110,7 +110,7 @@ async def test_a_hanging_store_blocks_no_command_and_overflow_is_counted(monkeyp
         assert (audit.trouble, audit.lost) == ("the store is slow", 3)
         over.set()
         await until(lambda: not audit._unwritten)
-    assert (audit.lost, caplog.text.count("the audit loses entries: the store is slow")) == (3, 1)
+    assert (audit.lost, caplog.text.count("audit entries are being dropped: the store is slow")) == (3, 1)
 
 
 def test_a_participant_that_reports_many_callers_uses_up_only_its_own_rows():

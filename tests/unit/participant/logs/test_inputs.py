@@ -69,7 +69,7 @@ def test_a_token_is_known_with_its_position_and_only_for_what_it_came_with():
     index = index_of(taken("one"), taken("two"))
     assert looked_up(index, "two").position == 2
     assert looked_up(index, "three") is None
-    with pytest.raises(Refused, match="came before with another") as error:
+    with pytest.raises(Refused, match="already used with another") as error:
         looked_up(index, "one", body=b"another")
     assert error.value.code == "token-conflict"
 

@@ -53,7 +53,7 @@ def test_a_peer_that_stays_silent_is_reported_once_and_at_once_and_so_is_its_ret
     assert (world.look(), world.heartbeats) == ([], 2)
     assert caplog.messages == [
         "p1 at ws://10.0.0.1:7600 hears nothing from p2 at ws://p2:1: no answer; messages between them wait",
-        "p1 hears p2 again",
+        "p1 can reach p2 again",
     ]
 
 

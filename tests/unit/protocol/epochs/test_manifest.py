@@ -326,7 +326,7 @@ def test_order_and_uniqueness_are_part_of_the_form(change, says):
         ({"participant": "b", "outgoing": ()}, "incoming: a channel from b to itself"),
         (
             {"agents": (AgentSnapshot(id="x/y", fields=(FieldRef(name="n", shape="value"),) * 2),)},
-            "agent x/y: a field comes twice",
+            "agent x/y: a field appears twice",
         ),
     ],
 )
@@ -357,7 +357,7 @@ def test_a_manifest_in_another_spelling_is_refused():
 
 def test_oversized_documents_are_refused_before_decoding(monkeypatch):
     monkeypatch.setattr(documents, "MANIFEST_BYTES_MAX", 100)
-    with pytest.raises(ObjectCorrupt, match="at most 100 are read"):
+    with pytest.raises(ObjectCorrupt, match="at most 100 can be read"):
         decode_manifest(encode_manifest(a_manifest()))
 
 

@@ -142,7 +142,7 @@ async def _request(socket: WebSocket, origin: _Origin, target: str, token: str) 
     if int(status) != _SWITCHING:
         raise NotUpgraded(int(status), headers)
     if not _upgrades(headers) or headers.get("sec-websocket-accept") != _answer_to(key):
-        raise ConnectionError("its answer is not that of a WebSocket")
+        raise ConnectionError("its response is not a valid WebSocket handshake")
     if headers.get("sec-websocket-extensions") or headers.get("sec-websocket-protocol"):
         raise ConnectionError("its answer names an extension or a subprotocol that was not asked for")
     socket.headers = headers

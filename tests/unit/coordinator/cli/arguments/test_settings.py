@@ -111,7 +111,7 @@ def test_an_address_with_escape_codes_is_shown_escaped() -> None:
         ("[]", "is not a JSON object"),
         ('{"coordinators": []}', "must be a list of host:port"),
         ('{"coordinators": "c1:1"}', "must be a list of host:port"),
-        ('{"store": 7}', "store must be a text"),
+        ('{"store": 7}', "store must be a string"),
     ],
 )
 def test_a_damaged_description_is_reported(tmp_path: Path, content: str, problem: str) -> None:

@@ -69,11 +69,11 @@ def test_an_election_is_waited_for(api: FakeApi, second_api: FakeApi) -> None:
 
 
 def test_an_endless_election_is_reported_as_unreachable_with_the_api_message(api: FakeApi) -> None:
-    api.refuse("GET", "/v1/status", 503, "no-leader", "no coordinator leads at the moment")
+    api.refuse("GET", "/v1/status", 503, "no-leader", "no coordinator is currently the leader")
     with pytest.raises(Failure) as raised:
         client(api.address, timeout=0.5).get("status")
     assert (raised.value.exit, raised.value.code) == (Exit.UNREACHABLE, "no-leader")
-    assert raised.value.message == "no coordinator leads at the moment"
+    assert raised.value.message == "no coordinator is currently the leader"
 
 
 def test_a_write_that_must_not_be_repeated_is_not_asked_again_after_it_left(api: FakeApi, second_api: FakeApi) -> None:

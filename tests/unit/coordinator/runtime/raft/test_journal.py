@@ -226,7 +226,7 @@ def test_a_failed_sync_poisons_the_journal_even_if_the_next_one_would_succeed():
     files.fail_next_sync = errno.EIO
     with pytest.raises(JournalPoisoned, match="EIO"):
         journal.sync()
-    with pytest.raises(JournalPoisoned, match="must end"):
+    with pytest.raises(JournalPoisoned, match="must stop"):
         journal.sync()
     assert len(opened(files)) == 3
 

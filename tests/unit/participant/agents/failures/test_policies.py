@@ -72,4 +72,4 @@ def test_an_error_whose_text_cannot_be_had_is_described_anyway():
         def __str__(self):
             raise RuntimeError("no words")
 
-    assert describe(Mute()) == "Mute: (its text cannot be had)"
+    assert describe(Mute()) == "Mute: (its message is unavailable)"

@@ -135,7 +135,7 @@ def test_what_cloudpickle_refuses_is_refused_where_it_is_set():
     world, agent = filled()
     agent.action = lambda agent: setattr(agent, "thing", (n for n in ()))
     letter = world.handle(Do())
-    assert "thing of type generator cannot be saved: cloudpickle refuses it" in letter.reason
+    assert "thing of type generator cannot be saved: cloudpickle cannot serialize it" in letter.reason
     agent.action = lambda agent: setattr(agent, "count", "x")
     assert "count of type str" in world.handle(Do()).reason
 
