@@ -211,7 +211,7 @@ def test_an_answer_that_breaks_off_is_replaced_and_a_handler_that_fails_locks_no
 
     site.model.script = lambda call: "half a character: \ud800"
     tab.say("fail")
-    tab.shows("slowly", "Another answer", "fail", re.compile("the call to .* failed"))
+    tab.shows("slowly", "Another answer", "fail", "This message could not be answered.")
     site.model.script = script
     tab.say("hello")
     tab.shows("slowly", "Another answer", "fail", "hello", "You said: hello")

@@ -124,5 +124,5 @@ def test_the_first_installed_framework_is_taken_and_a_broken_one_is_reported(new
     (newcomer.site / "langgraph-9.dist-info/METADATA").write_text("Name: langgraph\nVersion: 9\n")
     out, err = newcomer.run(code=1)
     assert "in langgraph 9." in out
-    assert "does not work with 9" in err
+    assert "does not work with langgraph 9" in err
     assert "--framework plain" in err
