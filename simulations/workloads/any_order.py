@@ -131,6 +131,11 @@ class AnyOrder(Cancels):
                 with current().lane(token):
                     await current().step(clerk.run, token, name="clerk", repeatable=True)
 
+        def fail_once() -> None:
+            # Crashes seldom hit a node between two payments, so some jobs force that replay.
+            if ctx.attempt == 1 and work.waits in {"model", "sleep"}:
+                raise ConnectionError("the node fails halfway")
+
         async def node() -> None:
             people, together = [*_PEOPLE], variant in {"together", "objects", "tokens"}
             if together and (job, "ann") in self._answers:
@@ -139,13 +144,18 @@ class AnyOrder(Cancels):
                 people.sort(key=lambda _: self._random.between(0, 10**9))
             skips_paid = variant in {"unpaid", "system"}
             skipped = []
-            while skips_paid and people[1:] and (job, people[1]) in self._answers:
+            # With one prompt for all, the next person must come first, or the changed order alone would park the turn.
+            lookahead = 0 if variant == "system" else 1
+            while skips_paid and people[1:] and (job, people[lookahead]) in self._answers:
                 skipped.append(people.pop(0))
                 self._changed.add(message_id)
             if together:
                 await asyncio.gather(*map(ask_and_pay, people))
+                fail_once()
             for who in () if together else people:
                 await ask_and_pay(who)
+                if who == "bob":
+                    fail_once()
             for who in skipped if variant == "unpaid" else ():
                 await ask_and_pay(who, reworded=True)
 

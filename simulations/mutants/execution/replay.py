@@ -173,7 +173,13 @@ def new_token_loses_record(patcher: Patcher) -> None:
     def unclaimed(original: Any) -> Any:
         def in_own_lane(self: Inputs, call: Any) -> Any:
             records = original(self, call)
-            return records if records and records[0].traits.lane == call.lane else []
+            if call.holds:
+                return [
+                    record
+                    for record in records
+                    if (record.traits.lane, record.traits.objects) == (call.lane, call.objects)
+                ]
+            return records
 
         return in_own_lane
 
