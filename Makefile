@@ -1,12 +1,12 @@
-# Everything a newcomer needs is a target here; each brings up its own .venv from requirements.lock first.
-# Needs only make and Python 3.11 (another interpreter: make PYTHON=/path/to/python3.11 ...).
+# Development tasks. Targets that need .venv create it from requirements.lock first.
+# Requires make and Python 3.11 or later. To choose the interpreter: make PYTHON=/path/to/python ...
 
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 
-# The first interpreter that is new enough. One that only looks so (a shim of a version that is not there) is passed over.
+# Use the first interpreter that is new enough. Running it rules out shims for versions that are not installed.
 PYTHON ?= $(shell for p in python3.11 python3 python3.12 python3.13 python3.14 python; do \
   "$$p" -c 'import sys, venv; sys.exit(sys.version_info < (3, 11))' >/dev/null 2>&1 && echo "$$p" && break; done)
 VENV := .venv
@@ -16,7 +16,7 @@ PYTEST_ARGS ?=
 WITH_UV ?=
 # PROGRAM:PACKAGE where their names differ.
 DEBIAN_PACKAGES := curl git nginx haproxy mosquitto redis-server strace faketime spin gcc chromium mariadbd:mariadb-server-core pg_createcluster:postgresql pgbouncer ip:iproute2 nft:nftables
-# Debian keeps daemons (mosquitto) out of an ordinary user's PATH; the tests start them as their own children.
+# Debian keeps daemons such as mosquitto off a normal user's PATH, but the tests start them.
 export PATH := $(PATH):/usr/local/sbin:/usr/sbin:/sbin
 # The tests start hundreds of processes. Without bytecode each one would compile the project again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -27,20 +27,20 @@ ifneq ($(shell cat $(STAMP) 2>/dev/null),$(CURDIR))
 endif
 
 .PHONY: help
-help: ## this list
-	@grep -hE '^[a-z-]+:.*## ' Makefile | sed -E 's/^([a-z-]+):.*## /\1\t/' | while IFS=$$'\t' read -r name text; do printf '  make %-12s %s\n' "$$name" "$$text"; done
+help: ## list the targets
+	@grep -hE '^[a-z-]+:.*## ' Makefile | sed -E 's/^([a-z-]+):.*## /\1\t/' | while IFS=$$'\t' read -r name text; do printf '  make %-16s %s\n' "$$name" "$$text"; done
 
 .PHONY: venv
-venv: $(STAMP) ## build or bring up to date the .venv that all targets use
+venv: $(STAMP) ## create or update .venv
 
 $(STAMP): requirements.lock pyproject.toml
-	@test -n "$(PYTHON)" || { echo "no Python 3.11 or later found; install it, or say make PYTHON=/path/to/python3.11" >&2; exit 1; }
-	@# Somebody else's .venv is used as it is if its pip works and its scripts start from this folder; else it is made anew.
+	@test -n "$(PYTHON)" || { echo "no Python 3.11 or later found; install it, or run make PYTHON=/path/to/python3.11" >&2; exit 1; }
+	@# Reuse an existing .venv if its pip works and its scripts point to this folder. Otherwise recreate it.
 	@if ! { [ "$$(dirname "$$(head -n 1 $(VENV)/bin/pip | cut -c 3-)")" -ef $(VENV)/bin ] && $(PY) -m pip --version && \
 	  $(PY) -c 'import sys; sys.exit(sys.version_info < (3, 11))'; } >/dev/null 2>&1; then \
 	  echo "building $(VENV) with $(PYTHON)"; $(PYTHON) -m venv --clear $(VENV); fi
 	@echo "installing requirements.lock into $(VENV)"
-	@# uv is much faster, but does not read pip's settings. So it must be asked for (WITH_UV=1), and pip steps in if it fails.
+	@# uv is much faster but ignores pip's configuration, so it is opt-in (WITH_UV=1), with pip as the fallback.
 	@{ test -n "$(WITH_UV)" && $(PY) -m pip install -qq --disable-pip-version-check 'uv>=0.9' && \
 	  $(PY) -m uv pip install -q --require-hashes -r requirements.lock; } || \
 	  $(PY) -m pip install -qq --disable-pip-version-check --no-compile --require-hashes -r requirements.lock
@@ -52,27 +52,27 @@ $(STAMP): requirements.lock pyproject.toml
 	@printf '%s\n' "$(CURDIR)" >$(STAMP)
 
 .PHONY: demo
-demo: $(STAMP) ## a whole cluster on this machine: agents and leaders are killed and come back, then the proof (DEMO_ARGS="--seconds 30")
+demo: $(STAMP) ## run a local cluster, kill agents and leaders, and verify the result (DEMO_ARGS="--seconds 30")
 	@$(VENV)/bin/cleancut demo $(DEMO_ARGS)
 
 .PHONY: check
-check: $(STAMP) ## format, lint, types, import contracts
+check: $(STAMP) ## check formatting, lint, types and import contracts
 	$(PY) -m ruff format --check .
 	$(PY) -m ruff check .
 	$(PY) -m mypy
 	$(VENV)/bin/lint-imports
 
 .PHONY: format
-format: $(STAMP) ## put all files into the project's format and mend what the linter can mend
+format: $(STAMP) ## format the code and apply the linter's automatic fixes
 	$(PY) -m ruff format .
 	$(PY) -m ruff check --fix .
 
-# The folder decides the tier. These need no other program and no root; tests/README.md says what belongs in each.
+# The quick tier needs neither external programs nor root. tests/README.md describes each folder.
 QUICK := $(addprefix tests/,smoke unit paper conformance golden)
 
-# More workers than cores, since tests of clusters wait more than they compute. tests/scheduling.py shares the files out.
+# Use more workers than cores, because cluster tests mostly wait. tests/scheduling.py distributes the files.
 .PHONY: test
-test: $(STAMP) ## the quick tests: about 6.5 minutes with the first install, no root, no other program (PYTEST_ARGS="tests/unit -k frame" for some)
+test: $(STAMP) ## quick tests: about 6.5 minutes including the first install (a subset: PYTEST_ARGS="tests/unit -k frame")
 	$(PY) -m pytest -q -n 3 -o testpaths="$(QUICK)" $(PYTEST_ARGS)
 
 .PHONY: test-all
@@ -80,10 +80,10 @@ test-all: $(STAMP) debian seaweedfs ## all tests, with clusters and real servers
 	$(PY) -m pytest -q -n 4 $(PYTEST_ARGS)
 
 .PHONY: test-long
-test-long: $(STAMP) debian seaweedfs ## what test-all has beyond test
+test-long: $(STAMP) debian seaweedfs ## all tests except the quick ones
 	$(PY) -m pytest -q -n 4 $(addprefix --ignore=,$(QUICK)) $(PYTEST_ARGS)
 
-# An environment of its own: each dependency at its lower bound, and of the extra `dev` only what these tests need.
+# Uses a separate environment with every dependency at its lower bound, and only the test tools it needs.
 LOWEST := $(VENV)/lowest
 .PHONY: test-lowest
 test-lowest: $(STAMP) ## the README's example and a cluster, with the lowest versions that pyproject.toml allows
@@ -101,48 +101,52 @@ test-lowest: $(STAMP) ## the README's example and a cluster, with the lowest ver
 test-frameworks: $(STAMP) ## the adapters with the oldest and the newest version of each framework (FRAMEWORKS_ARGS=--help)
 	@$(PY) -m tests.frameworks.versions $(VENV)/frameworks $(if $(WITH_UV),--with-uv) $(FRAMEWORKS_ARGS)
 
-# A seed that fails is printed with the command that runs it again; what it found is then kept in tests/simulation/regress.
+.PHONY: compat
+compat: $(STAMP) ## check the API, programs and data of every release (about 13 minutes; a subset: COMPAT_ARGS=api)
+	@$(PY) -m compat check $(COMPAT_ARGS)
+
+# A failing seed is printed with the command that reproduces it. Save such runs in tests/simulation/regress.
 SWEEP := $(VENV)/bin/cleancut simulate sweep --workload all
 
-# The digest of the source tells which. So each change meets new seeds, and the same source meets the same ones again.
+# Seeds derive from a digest of the source, so every change gets new seeds and reruns are reproducible.
 SOURCE_SEEDS ?= 60
 MIXED_SEEDS ?= 40
 .PHONY: source-seeds
-source-seeds: $(STAMP) ## the seeds that CI runs for this source, about a minute
+source-seeds: $(STAMP) ## simulate the seeds that CI runs for this source (about a minute)
 	@first=$$($(PY) -c 'from simulations.build import build_digest; print(int(build_digest()[:10], 16) * 1000)'); \
-	echo "$(SOURCE_SEEDS) seeds of this source and $(MIXED_SEEDS) of the mixed world, from $$first on"; \
+	echo "$(SOURCE_SEEDS) seeds of this source and $(MIXED_SEEDS) of the mixed workload, starting at $$first"; \
 	$(SWEEP) --seeds $$first..$$(( first + $(SOURCE_SEEDS) - 1 )) --jobs 2; \
 	$(VENV)/bin/cleancut simulate sweep --workload mixed --seeds $$first..$$(( first + $(MIXED_SEEDS) - 1 )) --jobs 2
 
-# The time in seconds tells which, so that no two runs share any.
+# Seeds derive from the current time, so runs do not overlap.
 NEW_SEEDS_SECONDS ?= 60
 .PHONY: new-seeds
-new-seeds: $(STAMP) ## seeds that nobody has run before, for a minute (NEW_SEEDS_SECONDS=600 for more)
-	@first=$$(( $$(date +%s) * 100000 )); echo "new seeds, from $$first on, for $(NEW_SEEDS_SECONDS) s"; \
+new-seeds: $(STAMP) ## simulate new seeds for a minute (longer: NEW_SEEDS_SECONDS=600)
+	@first=$$(( $$(date +%s) * 100000 )); echo "new seeds, starting at $$first, for $(NEW_SEEDS_SECONDS) s"; \
 	$(SWEEP) --seeds $$first..$$(( first + 99999 )) --seconds $(NEW_SEEDS_SECONDS) --jobs 2 --stop-at 1
 
 .PHONY: sweep
-sweep: $(STAMP) ## a long sweep: every kind of fault, every point, every rare state (SWEEP_ARGS="--seeds 0..99999 --jobs 8")
+sweep: $(STAMP) ## simulate many seeds and report fault and state coverage (SWEEP_ARGS="--seeds 0..99999 --jobs 8")
 	@$(SWEEP) --probes $(or $(SWEEP_ARGS),--seeds 0..4999 --jobs 2)
 
 STATEMENT_SEEDS ?= 300
 .PHONY: statements
-statements: $(STAMP) ## which share of the product's statements the seeds run, by folder (ten minutes; STATEMENT_SEEDS=50 for a look)
+statements: $(STAMP) ## measure the simulator's statement coverage by folder (ten minutes; faster: STATEMENT_SEEDS=50)
 	@$(PY) -m tests.statements $(STATEMENT_SEEDS)
 
 .PHONY: chaos
-chaos: $(STAMP) ## real processes killed, frozen and doubled for two minutes; as root, then a fleet on one database for ten (CHAOS_ARGS=--routine, or --help)
+chaos: $(STAMP) ## kill, freeze and duplicate real processes for two minutes; as root, also database mode for ten (CHAOS_ARGS=--help)
 	@$(PY) -m simulations.chaos $(CHAOS_ARGS)
 ifeq ($(CHAOS_ARGS),)
 	@if [ "$$(id -u)" = 0 ]; then $(MAKE) -s debian; $(PY) -m simulations.chaos --database; \
-	else echo "The fleet on one database is left out. As root: make chaos CHAOS_ARGS=--database" >&2; fi
+	else echo "Skipped database mode, which needs root. As root, run: make chaos CHAOS_ARGS=--database" >&2; fi
 endif
 
-# atheris has a folder of its own, since it is not built for every system that the lock file serves.
+# atheris is installed separately, because it is not available on every platform that the lock file supports.
 FUZZ ?= $(VENV)/fuzz
 FUZZ_SECONDS ?= 60
 .PHONY: fuzz
-fuzz: $(STAMP) ## our parsers on inputs that coverage guides, for a minute (FUZZ_SECONDS=3600 FUZZ_ONLY=websocket)
+fuzz: $(STAMP) ## fuzz the parsers for a minute (FUZZ_SECONDS=3600 FUZZ_ONLY=websocket)
 	@test -d $(FUZZ)/lib/atheris || $(PY) -m pip install -qq --disable-pip-version-check --target $(FUZZ)/lib 'atheris>=2.3'
 	PYTHONPATH=$(FUZZ)/lib $(PY) -m tests.property.fuzz $(FUZZ) $(FUZZ_SECONDS) $(FUZZ_ONLY)
 
@@ -152,15 +156,28 @@ soak: $(STAMP) ## retention over a simulated month, then ten real minutes with t
 	@$(PY) -m simulations.retention soak
 
 .PHONY: recipes
-recipes: $(STAMP) ## examples/recipes, each framework in an environment of its own, killed in each call (RECIPES=crewai for one)
+recipes: $(STAMP) ## crash-test examples/recipes, with a separate environment per framework (only one: RECIPES=crewai)
 	@$(PY) -m tests.frameworks.recipes $(or $(RECIPES_FOLDER),$(VENV)/recipes) $(RECIPES)
 
 .PHONY: docs
-docs: $(STAMP) ## write docs/reference anew from the code
+docs: $(STAMP) ## regenerate the reference pages from the code
 	@$(PY) -m docs.generate
 
+# The site generator has a separate environment, so that its dependencies stay out of requirements.lock.
+SITE_VENV := build/site-venv
+$(SITE_VENV)/.installed: docs/site/requirements.txt
+	@$(PYTHON) -m venv --clear $(SITE_VENV)
+	@$(SITE_VENV)/bin/python -m pip install -qq --disable-pip-version-check --no-compile -r $<
+	@touch $@
+
+.PHONY: site
+site: $(SITE_VENV)/.installed ## build the manual as a searchable website in build/site; fails on broken links
+	@$(SITE_VENV)/bin/python -m docs.site.stage
+	@$(SITE_VENV)/bin/zensical build --clean --strict --config-file build/zensical.yml
+	@echo "To view it: python3 -m http.server --bind 127.0.0.1 --directory build/site"
+
 .PHONY: debian
-debian: # Programs that tests start as their children; installed where that is allowed.
+debian: # Installs the external programs that tests start, if run as root.
 	@missing=; for name in $(DEBIAN_PACKAGES); do command -v $${name%:*} >/dev/null || missing="$$missing $${name#*:}"; done; \
 	if [ -z "$$missing" ]; then exit 0; fi; \
 	if [ "$$(id -u)" = 0 ] && command -v apt-get >/dev/null; then \
@@ -180,11 +197,11 @@ seaweedfs: $(STAMP) # The S3 server of the tests. Debian has none.
 	else echo "not installed: SeaweedFS. The tests of S3 are skipped; install micromamba, or put weed on the PATH" >&2; fi
 
 .PHONY: bench
-bench: $(STAMP) ## the measurements, sized for a laptop: JSON and a table, ratios within one run
+bench: $(STAMP) ## run laptop-sized benchmarks, with results as JSON and a table
 	@$(VENV)/bin/cleancut bench $(BENCH_ARGS)
 
 .PHONY: bench-full
-bench-full: $(STAMP) ## the measurements at full size (1 GB of state; minutes)
+bench-full: $(STAMP) ## run full-size benchmarks (1 GB of state; several minutes)
 	@$(VENV)/bin/cleancut bench --full $(BENCH_ARGS)
 
 .PHONY: lock

@@ -1,0 +1,113 @@
+"""The command line of the compatibility checks. Run `python -m compat` from the repository's root."""
+
+import signal
+import sys
+import tempfile
+import traceback
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+import click
+
+from compat.api.check import check_api
+from compat.api.record import describe_api, format_api
+from compat.api.routes import ApiServer
+from compat.data import shop
+from compat.data.depot import check as depot_check
+from compat.data.depot import record as depot_record
+from compat.data.desk import check as desk_check
+from compat.data.desk import record as desk_record
+from compat.data.studio import check as studio_check
+from compat.data.studio import record as studio_record
+from compat.programs import check_program
+from compat.support.environment import RELEASES_FOLDER, isolate_environment
+from compat.support.report import Report
+
+RECORDERS = {
+    name: module.record_fixture for module in (depot_record, desk_record, studio_record) for name in module.FIXTURES
+}
+
+
+def _check_api(report: Report) -> None:
+    with tempfile.TemporaryDirectory(prefix="compat-") as folder, ApiServer(folder) as server:
+        check_api(report, server)
+
+
+def _check_data(report: Report, folder: Path, name: str) -> None:
+    if name == "export":
+        depot_check.check_export(report, folder)
+    elif name.startswith("desk-"):
+        desk_check.check_fixture(report, folder, name)
+    elif name.startswith("studio-"):
+        studio_check.check_fixture(report, folder, name)
+    elif name.startswith(("alone-", "cluster-")):
+        depot_check.check_fixture(report, folder, name)
+    else:
+        shop.check_fixture(report, folder, name)
+
+
+def _all_checks() -> dict[str, Callable[[Report], None]]:
+    checks: dict[str, Callable[[Report], None]] = {"api": _check_api}
+    for file in sorted(RELEASES_FOLDER.glob("*/programs/[!_]*.py")):
+        checks[f"programs/{file.parents[1].name}/{file.stem}"] = partial(check_program, program=file)
+    for file in sorted(RELEASES_FOLDER.glob("*/data/*.json")):
+        checks[f"data/{file.parents[1].name}/{file.stem}"] = partial(_check_data, folder=file.parent, name=file.stem)
+    return checks
+
+
+@click.group()
+def main() -> None:
+    """Check this checkout against earlier releases, or record a new release."""
+    isolate_environment()
+    # Exit through an exception, so that context managers stop the child processes.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
+
+
+@main.command()
+@click.argument("filters", nargs=-1)
+def check(filters: tuple[str, ...]) -> None:
+    """Run all checks, or those that match a filter: api, programs, data, RELEASE, NAME or RELEASE/NAME."""
+    checks = _all_checks()
+    selected = []
+    for pattern in filters:
+        matches = [name for name in checks if f"/{pattern}/" in f"/{name}/"]
+        if not matches:
+            raise click.UsageError(f"No check matches {pattern!r}. The checks are:\n" + "\n".join(checks))
+        selected += matches
+    report = Report()
+    for name in dict.fromkeys(selected or checks):
+        try:
+            checks[name](report)
+        except Exception as error:
+            traceback.print_exc()
+            report.fail(f"{name} did not complete", repr(error))
+        print(f"{name}: done ({report.passed} passed, {report.failed} failed so far)", flush=True)
+    report.finish()
+
+
+@main.command()
+@click.argument("release")
+def record_api(release: str) -> None:
+    """Write this checkout's public interfaces to releases/RELEASE/api.json."""
+    text = format_api(describe_api())
+    target = RELEASES_FOLDER / release / "api.json"
+    target.parent.mkdir(exist_ok=True)
+    target.write_text(text + "\n")
+    print(f"wrote {target}")
+
+
+@main.command()
+@click.argument("release")
+@click.argument("names", nargs=-1, type=click.Choice(list(RECORDERS)))
+def record_data(release: str, names: tuple[str, ...]) -> None:
+    """Write the named data fixtures, or all of them, to releases/RELEASE/data."""
+    target = RELEASES_FOLDER / release / "data"
+    if not target.is_dir():
+        raise click.UsageError(f"Create {target} and copy the previous release's data/*.py into it first.")
+    for name in names or RECORDERS:
+        RECORDERS[name](target, name)
+
+
+if __name__ == "__main__":
+    main()

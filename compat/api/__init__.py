@@ -1,0 +1,1 @@
+"""Records a release's public interfaces, and compares this checkout with them."""

@@ -1,0 +1,219 @@
+"""Defines which parts of the Python API a release promises to keep.
+
+By default these are the exported names, and those of their members and keywords that the manual mentions. The tables
+here hold the exceptions.
+"""
+
+PUBLIC_MODULES = (
+    "cleancut",
+    "cleancut.a2a",
+    "cleancut.adapters",
+    "cleancut.langgraph",
+    "cleancut.openai_agents",
+    "cleancut.opentelemetry",
+    "cleancut.pydantic_ai",
+    "cleancut.sinks",
+    "cleancut.stores",
+    "cleancut.testing",
+)
+"""The modules that the manual imports from. Only their names are recorded for a new release."""
+
+PACKAGES = (
+    "protocol",
+    "participant",
+    "participant.testing",
+    "participant.sinks",
+    "coordinator",
+    "simulations",
+    *PUBLIC_MODULES,
+)
+"""All modules that any release exposed. If two result classes share a name, the first one is compared."""
+
+PRODUCT = {name.partition(".")[0] for name in PACKAGES}
+
+NAME_ONLY = {
+    "Assembled",
+    "AssemblyRequest",
+    "ClusterKeys",
+    "CoordinatorConfig",
+    "Envelope",
+    "FilesystemStore",
+    "FrameSink",
+    "Leader",
+    "Ledger",
+    "LocalSnapshot",
+    "Manifest",
+    "MemoryStore",
+    "ParticipantConfig",
+    "PolicySettings",
+    "Refusal",
+    "Topology",
+    "Transport",
+    "assemble",
+    "EffectBackend",
+    "ManualClock",
+    "Threads",
+}
+"""Exported classes and functions whose use is undocumented. Only their names are recorded."""
+
+EXCLUDED_NAMES = {
+    "Answer",
+    "Call",
+    "NOT_MADE",
+    "Shown",
+    "Transcript",
+    "WithSteps",
+    "aside",
+    "calling",
+    "current_transcript",
+    "showing",
+    "watch_model_calls",
+}
+"""Helpers that the framework adapters share. They are not recorded."""
+
+NOT_CONSTRUCTED = {"Approval", "BlockingContext", "Context", "Conversation", "GraphAgent", "KeyedState", "Workspace"}
+"""Classes that users receive but never construct."""
+
+OPTIONAL_PROTOCOLS = {"Hook"}
+"""Protocols whose methods are all optional, so adding a method is compatible."""
+
+ONLY_MEMBERS = {
+    "Conversation": {"exchange"},
+    "EpochReader": {"agents", "dead_letters", "mailbox", "manifest", "open", "outputs", "questions", "state", "timers"},
+    "GraphAgent": {"graph", "run"},
+    "KeyedState": {"clear", "scan"},
+    "Moment": {"epoch", "time"},
+    "Rule": {"name"},
+    "Saver": {"copy_thread", "delete_for_runs", "prune"},
+}
+"""Mostly internal classes, each with the complete list of its public members."""
+
+EXCLUDED_MEMBERS = {
+    "AgentState.running",
+    "Context.calls",
+    "Context.host",
+    "Context.run",
+    "DoubtfulStep.shown",
+    "FencingToken.of",
+    "GraphAgent.said",
+    "Participant.busy",
+    "Question.of",
+    "Restoration.running",
+    "Restoration.waiting",
+    "Say.content",
+    "StandInModel.script",
+    "StepDiverged.call",
+    "StepDiverged.why",
+    "StepUndecided.call",
+    "StepUndecided.why",
+    "Violation.detail",
+    "tool_step.rules",
+    "tool_step_blocking.rules",
+}
+"""Internal members whose names happen to occur in the manual."""
+
+EXTRA_MEMBERS = {
+    "Client.close",
+    "BlockingClient.close",
+    "Missed.count",
+    "ModelCall.said",
+    "StandInModel.broken",
+    "StandInModel.held",
+    "StandInModel.hold",
+    "StandInModel.pause",
+    "StandInModel.port",
+    "StepInfo.arguments",
+    "StepInfo.keywords",
+    "ToolRules.of",
+    "kind.config",
+    "model_step.about",
+    "model_step_blocking.about",
+    "report_usage.cost",
+    "tool_step.unknown",
+    "tool_step_blocking.unknown",
+    "Approval.approved",
+    "Attachment.file_id",
+    "Attachment.media_type",
+}
+"""Public members and keywords that the search of the manual misses."""
+
+HOMONYMS = {"add", "clock", "config", "control", "coordinator", "journal", "operation", "timers", "wire"}
+"""Words in the manual that never refer to a member or parameter of the same name."""
+
+RETURNED = {"AnswerResult", "Decided", "Taken"}
+"""Results that no package exports, and whose fields users read."""
+
+RESULT_CLASSES = {
+    "AgentState",
+    "Cut",
+    "DoubtfulStep",
+    "Envelope",
+    "EpochView",
+    "Finding",
+    "LocalSnapshot",
+    "Manifest",
+    "Question",
+    "Restoration",
+    "Simulated",
+    "SinkOutput",
+    "VerifyReport",
+    "Violation",
+    "BlockingStream",
+    "ModelCall",
+    "Rule",
+    "StepInfo",
+    "Stream",
+    "TurnInfo",
+    "Verdict",
+    "WaitInfo",
+    "ThreadInfo",
+    "UndoReport",
+}
+"""Result classes. Users never construct these or the events below, so they may gain required fields."""
+
+EVENTS = {
+    "DeadLettered",
+    "EpochAborted",
+    "EpochCommitted",
+    "EpochPartFailed",
+    "Lost",
+    "Member",
+    "OutputDiverged",
+    "OutputRefused",
+    "QuestionAsked",
+    "ReleasedBeyond",
+    "Restored",
+    "Resumed",
+    "SinkFailing",
+    "StepInDoubt",
+    "Stopped",
+    "TurnDiverged",
+    "AgentResumed",
+    "DeadLettersDropped",
+    "DeadLettersRetried",
+}
+
+GENERATED_PAGES = {"command.md", "http-api.md", "python.md"}
+"""Generated pages. They list everything, so a mention there does not make a member public."""
+
+REJECTING_KWARGS = "unknown"
+"""The name of a `**` parameter that exists only to reject misspelled keywords."""
+
+PUBLIC_DUNDERS = {
+    "__aenter__",
+    "__aexit__",
+    "__enter__",
+    "__exit__",
+    "__call__",
+    "__contains__",
+    "__delitem__",
+    "__getitem__",
+    "__init_subclass__",
+    "__ior__",
+    "__iter__",
+    "__len__",
+    "__or__",
+    "__setitem__",
+    "__fspath__",
+    "__truediv__",
+}

@@ -1,0 +1,1 @@
+"""Records the data that a release stores, and opens it with this checkout."""

@@ -1,0 +1,1 @@
+"""Fixtures for retention, on-demand agents, calls, dead letters, serializers, encryption and exported epochs."""

@@ -1,0 +1,1 @@
+"""Fixtures for workspaces, undo, sleeping turns, declared schedules and database mode."""

@@ -1,0 +1,1 @@
+"""Helpers shared by the checkers. They use only Cleancut's public interfaces."""

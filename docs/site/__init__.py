@@ -1,0 +1,1 @@
+"""Configuration and input for `make site`, which builds the manual as a website."""
