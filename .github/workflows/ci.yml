@@ -1,0 +1,79 @@
+# Test commands run without CI=true. With it, the suite requires third-party test vectors that cannot be
+# distributed in this repository (see tests/prerequisites.py).
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  schedule:
+    - cron: "17 3 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.event_name }}-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+env:
+  PYTHON: python
+  WITH_UV: "1"
+
+jobs:
+  check:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v7
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: make check
+      - run: make compat COMPAT_ARGS=api
+      - run: make site
+
+  quick:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.11", "3.12", "3.13", "3.14"]
+    steps:
+      - uses: actions/checkout@v7
+      - uses: actions/setup-python@v6
+        with:
+          python-version: ${{ matrix.python }}
+      - run: env -u CI make test
+
+  nightly:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    name: nightly (${{ matrix.name }})
+    runs-on: ubuntu-24.04
+    # The Makefile installs Debian's servers. Some tests mount file systems and create network namespaces.
+    container:
+      image: python:3.11-bookworm
+      options: --privileged --init --shm-size 2g
+    timeout-minutes: 240
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - name: test-all
+            command: env -u CI make test-all
+          - name: test-frameworks
+            command: env -u CI make debian test-frameworks
+          - name: new-seeds
+            command: make new-seeds NEW_SEEDS_SECONDS=1800
+          - name: compat
+            command: make debian compat
+    steps:
+      - uses: actions/checkout@v7
+      - name: Let root use the runner's checkout
+        run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
+      - name: Install micromamba, which provides the S3 server
+        if: matrix.name == 'test-all'
+        uses: mamba-org/setup-micromamba@v2
+      - run: ${{ matrix.command }}
